@@ -1,14 +1,18 @@
-//! A cluster of real processes on loopback, in a directory of its own.
+//! A cluster of real processes, in a directory of its own: on loopback, on hosts of a [network](crate::network), or in
+//! containers.
 //!
 //! Invariants:
 //! - ports are reserved for as long as the cluster is there, also while a node is down;
 //! - no process outlives its cluster;
 //! - a cluster that was not [finished](Cluster::finish) leaves its logs behind and says where.
 
+mod compose;
 pub mod credentials;
 pub mod ports;
 pub mod process;
 
+use std::fs::File;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,6 +23,7 @@ use tempfile::TempDir;
 pub use credentials::Credentials;
 pub use process::{Node, describe};
 
+use crate::network::Host;
 use crate::wait::wait_for;
 use crate::wire::{Exchange, Request, Wire};
 
@@ -74,6 +79,8 @@ pub struct Cluster {
     credentials: Option<Credentials>,
     /// None once it was removed or is to be kept.
     directory: Option<TempDir>,
+    /// Where the nodes are containers.
+    _project: Option<compose::Project>,
 }
 
 impl Cluster {
@@ -133,6 +140,7 @@ impl Cluster {
             preload: options.preload,
             credentials,
             directory: Some(directory),
+            _project: None,
         };
         for node in &cluster.nodes {
             node.start()?;
@@ -204,6 +212,16 @@ impl Cluster {
         &self.nodes
     }
 
+    /// The positions of the nodes that are started.
+    pub fn running(&self) -> Vec<usize> {
+        (0..self.nodes.len()).filter(|index| self.nodes[*index].is_started()).collect()
+    }
+
+    /// The hosts of those among them that are wanted.
+    pub fn hosts(&self, is_wanted: impl Fn(&Node) -> bool) -> anyhow::Result<Vec<Host>> {
+        self.nodes.iter().filter(|it| it.is_started() && is_wanted(it)).map(Node::host).collect()
+    }
+
     /// A node by its position, from 0.
     pub fn node(&self, index: usize) -> &Node {
         &self.nodes[index]
@@ -213,6 +231,20 @@ impl Cluster {
     pub fn index_of(&self, name: &str) -> anyhow::Result<usize> {
         let index = self.nodes.iter().position(|node| node.name == name);
         index.with_context(|| format!("no node is called {name}"))
+    }
+
+    /// The library below the nodes' stores, if there is one.
+    pub fn disks(&self) -> Option<&crate::shim::Shim> {
+        self.preload.as_ref()
+    }
+
+    /// Puts a line into every node's log, for whoever looks into a failure.
+    pub fn note(&self, what: &str) -> anyhow::Result<()> {
+        for node in &self.nodes {
+            let mut log = File::options().append(true).open(&node.log_path)?;
+            log.write_all(format!("--- {what}\n").as_bytes())?;
+        }
+        Ok(())
     }
 
     /// Number of partitions.
@@ -374,7 +406,7 @@ impl Drop for Cluster {
         self.show_logs();
         let directory = directory.keep();
         if std::env::var_os("RINGKV_KEEP_DATA").is_none() {
-            for node in &self.nodes {
+            for node in self.nodes.iter().filter(|node| node.data_dir.starts_with(&directory)) {
                 // Logs are what is looked at; data fills the disk.
                 let _ = std::fs::remove_dir_all(&node.data_dir);
             }

@@ -20,8 +20,8 @@ use crate::wire::{Exchange, Reply, Request, Wire};
 
 /// Journals in use.
 const JOURNALS: usize = 4;
-/// Time between two calls of a client.
-const PACE: Duration = Duration::from_millis(10);
+/// Time after which others take their place, since each read and write costs as much as a journal is long.
+const LIFE: Duration = Duration::from_secs(20);
 /// How often an entry is sent at most.
 const ATTEMPTS_MAX: u32 = 6;
 /// Times that a journal is read in the end until it is there.
@@ -61,18 +61,19 @@ impl JournalClient {
         Self { number, wires, random, clock, entries: 0 }
     }
 
-    /// Writes and reads until it is told to stop.
+    /// Writes or reads every so often, until it is told to stop.
     ///
     /// # Errors
     /// For an answer outside the contract.
-    pub async fn run(mut self, stop: Arc<AtomicBool>) -> anyhow::Result<Calls> {
-        let mut pace = interval(PACE);
+    pub async fn run(mut self, pace: Duration, stop: Arc<AtomicBool>) -> anyhow::Result<Calls> {
+        let mut pace = interval(pace);
         pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut calls = Vec::new();
         while !stop.load(Ordering::Relaxed) {
             pace.tick().await;
-            let journal = self.random.random_range(0..JOURNALS);
             let called = self.now();
+            let generation = usize::try_from(u128::from(called) / LIFE.as_nanos())?;
+            let journal = generation * JOURNALS + self.random.random_range(0..JOURNALS);
             let call = match self.random.random_range(0..10) {
                 0..5 => self.enter(journal).await?,
                 _ => {

@@ -7,17 +7,20 @@
 //! The simulator in `sim` (feature `faults`) needs none of it: it runs the core alone, in one thread.
 //!
 //! Reading order: [`wait`], [`cluster`], [`shim`], [`wire`], [`caller`], [`ledger`], [`load`], [`browser`]; then
-//! [`history`], [`checker`], [`journals`], [`growth`] and [`nemesis`], which [`linearizability`] puts together.
+//! [`history`], [`checker`], [`hot_keys`], [`journals`], [`set`], [`registers`], [`growth`], [`network`] and [`nemesis`],
+//! which [`linearizability`] puts together.
 
 pub mod absence;
 pub mod browser;
 pub mod caller;
 pub mod checker;
 pub mod cluster;
+mod command;
 pub mod counter;
 pub mod cutover;
 pub mod growth;
 pub mod history;
+pub mod hot_keys;
 pub mod journals;
 pub mod kills;
 #[cfg(feature = "faults")]
@@ -33,6 +36,8 @@ pub mod plain_http;
 pub mod plans;
 pub mod power_cut;
 pub mod redis;
+pub mod registers;
+pub mod set;
 pub mod shim;
 #[cfg(feature = "faults")]
 pub mod sim;

@@ -11,17 +11,16 @@ use kvapi::TransferRequest;
 use placement::NodeName;
 use rand::Rng;
 use rand::rngs::SmallRng;
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::task::JoinSet;
 
 use crate::caller::{outcome_of, request_of};
 use crate::cluster::{Cluster, Node, describe, find_program, previous_program};
 use crate::growth::Growth;
 use crate::history::{Call, Operation, Outcome, RunClock};
-use crate::linearizability::HotKeys;
-use crate::network::Network;
+use crate::hot_keys::HotKeys;
+use crate::network::{Outage, Packets};
 use crate::power_cut::{Loss, lose_unsynced};
-use crate::shim::Shim;
 use crate::wait::{hold, wait_for};
 use crate::wire::Connection;
 
@@ -29,6 +28,8 @@ use crate::wire::Connection;
 const LEAVE_DEADLINE: Duration = Duration::from_secs(10);
 /// Time for the cluster to take writes on every hot key again.
 const RECOVERY_DEADLINE: Duration = Duration::from_secs(30);
+/// Time for one of these writes: two round trips on the slowest network fit in.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a network that flaps comes back.
 const FLAPS: usize = 4;
 /// Reads that wait in the sockets of a stopped node.
@@ -41,7 +42,7 @@ const LATE_CLIENT_FIRST: u32 = 1000;
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
-    /// SIGKILL of a random node, which comes back after a while.
+    /// SIGKILL of a random node, which comes back after a while without what it had not synced.
     Kill,
     /// SIGKILL of a leader, which comes back at once.
     KillLeader,
@@ -62,9 +63,6 @@ pub enum Fault {
     /// SIGTERM of a random node, which comes back with the previous version if it ran this one, and the other way
     /// round.
     ChangeVersion,
-    /// An operator lets nodes join or leave, or rolls that back; what strikes next finds the plan under way. It
-    /// comes first in each round.
-    Plan,
     /// The network fails around the zone of a leader.
     Network(Cut),
 }
@@ -78,22 +76,40 @@ pub enum Cut {
     Outbound,
     /// The other way round.
     Inbound,
+    /// What it sends arrives, and nothing reaches it.
+    Deaf,
+    /// The other way round.
+    Mute,
     /// It is cut off from one zone, and the third reaches both.
     Partial,
     /// It is cut off again and again, for about as long as an election takes.
     Flapping,
     /// One packet in twenty is lost, everywhere.
     Lossy,
+    /// Its packets and those for it are late and out of order, some by more than a lease lasts.
+    Slow,
+    /// It is cut off, and as it comes back a node of another zone loses its power.
+    Crash,
 }
 
 impl Cut {
     /// Every kind.
-    pub const ALL: [Self; 6] =
-        [Self::Zone, Self::Outbound, Self::Inbound, Self::Partial, Self::Flapping, Self::Lossy];
+    pub const ALL: [Self; 10] = [
+        Self::Zone,
+        Self::Outbound,
+        Self::Inbound,
+        Self::Deaf,
+        Self::Mute,
+        Self::Partial,
+        Self::Flapping,
+        Self::Lossy,
+        Self::Slow,
+        Self::Crash,
+    ];
 }
 
 impl Fault {
-    /// Every kind but plans, cuts and other versions, which need a cluster made for them.
+    /// Every kind but cuts and other versions, which need a cluster made for them.
     pub const ALL: [Self; 9] = [
         Self::Kill,
         Self::KillLeader,
@@ -111,28 +127,33 @@ impl Fault {
 #[derive(Debug)]
 pub struct Nemesis<'a> {
     cluster: &'a Cluster,
-    disks: &'a Shim,
-    network: Option<Network>,
     random: SmallRng,
     kinds: Vec<Fault>,
     struck: BTreeMap<Fault, usize>,
+    amid_moves: usize,
     growth: Growth,
     /// What the late readers saw.
     seen: Vec<Operation>,
 }
 
 impl<'a> Nemesis<'a> {
-    /// Faults of these kinds, in an order that the random numbers decide. The nodes' disks can be
-    /// held by `disks`.
-    pub fn new(
-        cluster: &'a Cluster,
-        disks: &'a Shim,
-        network: Option<Network>,
-        kinds: Vec<Fault>,
-        random: SmallRng,
-    ) -> Self {
-        let (struck, growth, seen) = (BTreeMap::new(), Growth::default(), Vec::new());
-        Self { cluster, disks, network, random, kinds, struck, growth, seen }
+    /// Faults of these kinds, in an order that the random numbers decide.
+    pub fn new(cluster: &'a Cluster, kinds: Vec<Fault>, random: SmallRng) -> Self {
+        let growth = Growth::new(kinds.iter().any(|kind| matches!(kind, Fault::Network(_))));
+        let (struck, seen) = (BTreeMap::new(), Vec::new());
+        Self { cluster, random, kinds, struck, amid_moves: 0, growth, seen }
+    }
+
+    /// How many faults found moves under way.
+    pub fn amid_moves(&self) -> usize {
+        self.amid_moves
+    }
+
+    /// Starts the next plan, and lets it get somewhere.
+    pub async fn start_plan(&mut self) -> anyhow::Result<()> {
+        self.growth.go_on(self.cluster, &mut self.random).await?;
+        self.hold_for(0..2000).await;
+        Ok(())
     }
 
     /// How often each kind was committed.
@@ -167,16 +188,30 @@ impl<'a> Nemesis<'a> {
         let fewest = self.kinds.iter().map(count).min().unwrap_or(0);
         let due: Vec<Fault> =
             self.kinds.iter().copied().filter(|kind| count(kind) == fewest).collect();
-        let plan = due.iter().find(|kind| **kind == Fault::Plan);
-        let Some(fault) = plan.or(due.choose(&mut self.random)).copied() else { return Ok(()) };
-        if fault != Fault::Plan {
-            self.growth.note(self.cluster, &format!("{fault:?}")).await;
-        }
+        let Some(fault) = due.choose(&mut self.random).copied() else { return Ok(()) };
+        self.amid_moves += usize::from(self.growth.note(self.cluster, &format!("{fault:?}")).await);
         *self.struck.entry(fault).or_default() += 1;
-        let any = self.random.random_range(0..self.cluster.nodes().len());
+        self.cluster.note(&format!("{fault:?}"))?;
+        self.commit(fault, keys, clock).await.with_context(|| format!("{fault:?}"))?;
+        self.cluster.note("over")?;
+        self.cluster.wait_ready().await.with_context(|| format!("after {fault:?}"))?;
+        self.wait_recovered(keys, 0).await.with_context(|| format!("after {fault:?}"))
+    }
+
+    async fn commit(
+        &mut self,
+        fault: Fault,
+        keys: &HotKeys,
+        clock: RunClock,
+    ) -> anyhow::Result<()> {
+        // A kill would hide that a node has ended by itself.
+        self.cluster.nodes().iter().try_for_each(Node::check_running)?;
+        let mut running = self.cluster.running();
+        running.shuffle(&mut self.random);
+        let (any, other) = (running[0], running[1]);
         match fault {
             Fault::Kill => {
-                self.cluster.node(any).kill()?;
+                self.cut_power(&[any])?;
                 self.hold_for(100..2500).await;
                 self.cluster.node(any).start()?;
             }
@@ -192,7 +227,6 @@ impl<'a> Nemesis<'a> {
                 self.cluster.node(any).resume()?;
             }
             Fault::PauseTwo => {
-                let other = (any + 1) % self.cluster.nodes().len();
                 self.cluster.node(any).pause()?;
                 self.cluster.node(other).pause()?;
                 self.hold_for(500..3000).await;
@@ -219,61 +253,80 @@ impl<'a> Nemesis<'a> {
             }
             Fault::StallDisk => {
                 let name = &self.cluster.node(any).name;
-                self.disks.hold(name, true)?;
+                let disks = self.cluster.disks().context("these disks cannot be held")?;
+                disks.hold(name, true)?;
                 self.hold_for(200..3000).await;
-                self.disks.hold(name, false)?;
+                disks.hold(name, false)?;
             }
             Fault::Transfer => self.transfer(keys).await?,
-            Fault::Network(cut) => {
-                self.cut(cut, keys).await.with_context(|| format!("{fault:?}"))?
-            }
-            Fault::Plan => return self.growth.go_on(self.cluster).await,
+            Fault::Network(cut) => self.cut(cut, keys, &running).await?,
             Fault::PowerOff => {
-                for node in self.cluster.nodes() {
-                    node.kill()?;
-                }
-                for node in self.cluster.nodes() {
-                    lose_unsynced(&node.data_dir, Loss::Tail, &mut self.random)?;
-                    node.start()?;
-                }
+                self.cut_power(&running)?;
+                running.iter().try_for_each(|node| self.cluster.node(*node).start())?;
             }
         }
-        self.cluster.wait_ready().await?;
-        self.wait_recovered(keys, 0).await
+        Ok(())
     }
 
-    /// Lets the network fail for a while. Two zones still reach each other, and must take writes meanwhile.
-    async fn cut(&mut self, cut: Cut, keys: &HotKeys) -> anyhow::Result<()> {
+    /// Kills nodes. Where it is known what they have synced, the rest is lost.
+    fn cut_power(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+        let nodes = nodes.iter().map(|node| self.cluster.node(*node));
+        nodes.clone().try_for_each(|node| node.check_running().and_then(|()| node.kill()))?;
+        for node in nodes.filter(|_| self.cluster.disks().is_some()) {
+            let loss = if self.random.random() { Loss::Tail } else { Loss::Sectors };
+            lose_unsynced(&node.data_dir, loss, &mut self.random)?;
+        }
+        Ok(())
+    }
+
+    /// Lets the network fail for a while. Two zones still reach each other, and must take writes meanwhile if they have all
+    /// their nodes.
+    async fn cut(&mut self, cut: Cut, keys: &HotKeys, running: &[usize]) -> anyhow::Result<()> {
         let cluster = self.cluster;
-        let leader = cluster.node(self.leader(keys).await?);
-        let all: Vec<&Node> = cluster.nodes().iter().collect();
-        let (zone, rest): (Vec<&Node>, Vec<&Node>) =
-            all.iter().partition(|it| it.zone == leader.zone);
-        let asked = rest[0];
-        let third: Vec<&Node> = rest.iter().copied().filter(|it| it.zone != asked.zone).collect();
-        let network = self.network.as_ref().context("the network is not ours to cut")?;
-        let mut a_while = |range: std::ops::Range<u64>| {
-            hold(Duration::from_millis(self.random.random_range(range)))
-        };
-        match cut {
-            Cut::Zone => network.cut(&zone, &rest)?,
-            Cut::Outbound => network.lose(&zone, &rest, 100)?,
-            Cut::Inbound => network.lose(&rest, &zone, 100)?,
-            Cut::Partial => network.cut(&zone, &third)?,
-            Cut::Lossy => network.lose(&all, &all, 5)?,
+        let struck = &cluster.node(self.leader(keys).await?).zone;
+        let asked = running.iter().find(|node| cluster.node(**node).zone != *struck);
+        let asked = *asked.context("there is one zone")?;
+        cluster.note(&format!("around {struck}, asking {}", cluster.node(asked).name))?;
+        let zone = cluster.hosts(|it| it.zone == *struck)?;
+        let rest = cluster.hosts(|it| it.zone != *struck)?;
+        let all = [&zone[..], &rest].concat();
+        let sound = Outage::default();
+        let outage = match cut {
+            Cut::Zone | Cut::Crash => Outage::cut(&zone, &rest)?,
+            Cut::Outbound => sound.lose(&zone, &rest, Packets::Dialled)?,
+            Cut::Inbound => sound.lose(&rest, &zone, Packets::Dialled)?,
+            Cut::Deaf => sound.lose(&rest, &zone, Packets::All)?,
+            Cut::Mute => sound.lose(&zone, &rest, Packets::All)?,
+            Cut::Partial => {
+                let is_third =
+                    |it: &Node| it.zone != *struck && it.zone != cluster.node(asked).zone;
+                Outage::cut(&zone, &cluster.hosts(is_third)?)?
+            }
+            Cut::Lossy => sound.lose(&all, &all, Packets::Percent(5))?,
             Cut::Flapping => {
                 for _ in 0..FLAPS {
-                    network.cut(&zone, &rest)?;
-                    a_while(300..1800).await;
-                    network.heal()?;
-                    a_while(100..1000).await;
+                    let outage = Outage::cut(&zone, &rest)?;
+                    self.hold_for(300..1800).await;
+                    outage.heal()?;
+                    self.hold_for(100..1000).await;
                 }
-                network.cut(&zone, &rest)?;
+                Outage::cut(&zone, &rest)?
             }
+            Cut::Slow => {
+                let by = Duration::from_millis(20 << self.random.random_range(0..6));
+                cluster.note(&format!("by {by:?}"))?;
+                sound.delay(&zone, &rest, by).await?.delay(&rest, &zone, by).await?
+            }
+        };
+        self.hold_for(1500..7000).await;
+        if cluster.nodes().iter().all(|it| it.is_started() || it.zone == *struck) {
+            self.wait_recovered(keys, asked).await?;
         }
-        a_while(1500..7000).await;
-        self.wait_recovered(keys, cluster.index_of(&asked.name)?).await?;
-        ensure!(network.heal()? > 0, "no packet was lost");
+        if cut == Cut::Crash {
+            self.cut_power(&[asked])?;
+            cluster.node(asked).start()?;
+        }
+        ensure!(outage.heal()? > 0, "no packet has met it");
         Ok(())
     }
 
@@ -283,7 +336,7 @@ impl<'a> Nemesis<'a> {
         for key in keys.current() {
             let partition = self.cluster.locate(0, key.as_bytes()).await?.partition;
             for _ in 0..self.random.random_range(1..=2) {
-                let to = self.random.random_range(0..self.cluster.nodes().len());
+                let to = *self.cluster.running().choose(&mut self.random).context("nobody runs")?;
                 let to = NodeName::parse(&self.cluster.node(to).name)?;
                 let order = TransferRequest { partition, to };
                 let _ = self.cluster.client().transfer(&order).await;
@@ -341,7 +394,13 @@ impl<'a> Nemesis<'a> {
     async fn leader(&mut self, keys: &HotKeys) -> anyhow::Result<usize> {
         let current = keys.current();
         let key = current.choose(&mut self.random).map_or("", String::as_str);
-        self.cluster.leader_of(0, key.as_bytes()).await
+        wait_for("a leader that runs", RECOVERY_DEADLINE, async || {
+            match self.cluster.leader_of(0, key.as_bytes()).await {
+                Ok(leader) if self.cluster.node(leader).is_started() => Ok(leader),
+                other => Err(format!("{other:?}")),
+            }
+        })
+        .await
     }
 
     /// Waits until every hot key's partition has taken a write through a node. The keys of these writes are others.
@@ -352,8 +411,7 @@ impl<'a> Nemesis<'a> {
             let probe = crate::measure::key_in(partition, self.cluster.partitions(), "probe");
             let what = format!("a write to partition {partition}");
             wait_for(&what, RECOVERY_DEADLINE, async || {
-                let timeout = Duration::from_secs(1);
-                let told = caller.call(node, probe.as_bytes(), Call::Put(1), timeout).await;
+                let told = caller.call(node, probe.as_bytes(), Call::Put(1), PROBE_TIMEOUT).await;
                 match told.map_err(|error| format!("{error:#}"))? {
                     told if matches!(told.outcome, Outcome::Written(_)) => Ok(()),
                     told => Err(told.reason),

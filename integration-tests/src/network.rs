@@ -1,76 +1,91 @@
-//! A network that loses packets between real processes, without a word to either end.
+//! A network that loses and delays packets between real nodes, without a word to either end.
 //!
-//! It is the loopback device of a network namespace that `scripts/own-network` has made. Each node runs with its peer port as
-//! its group id, by which nftables knows who has dialled a connection. Clients reach all nodes at all times.
+//! Each node has a network namespace, a [`Host`], whose nftables act on packets as they arrive: a sender would be told of
+//! those that cannot leave. Clients reach all nodes at all times.
 
-use std::fmt::Write as _;
-use std::process::Command;
+mod detour;
+mod host;
 
-use anyhow::{Context, ensure};
+use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
+use std::time::Duration;
 
-use crate::cluster::Node;
+use detour::{Detour, ENTRANCE};
+pub use host::Host;
 
-/// Whether this process has a network of its own, whose rules it may change.
+/// Whether this process runs under `scripts/own-network`, where each node is given a host.
 pub fn is_own() -> bool {
     std::env::var_os("RINGKV_OWN_NETWORK").is_some()
 }
 
-/// The rules of the network.
-#[derive(Debug)]
-pub struct Network(());
-
-impl Network {
-    /// Begins to track connections. Those that are older cannot be cut.
-    pub fn take() -> anyhow::Result<Self> {
-        ensure!(is_own(), "networks are cut only under scripts/own-network");
-        // Packets are dropped on arrival: a sender would be told of those that cannot leave.
-        nft("add table ip cuts
-             add chain ip cuts dialled { type filter hook output priority 0; }
-             add chain ip cuts lost { type filter hook input priority 0; }
-             add chain ip cuts tracked { type filter hook output priority 0; }
-             add rule ip cuts tracked ct state new accept")?;
-        Ok(Self(()))
-    }
-
-    /// Loses so many percent of the packets on the connections that some nodes dial to others.
-    pub fn lose(&self, from: &[&Node], to: &[&Node], percent: u8) -> anyhow::Result<()> {
-        let mut rules = String::new();
-        for port in from.iter().map(|node| node.peer_port()) {
-            writeln!(
-                rules,
-                "add rule ip cuts dialled meta skgid {port} ct direction original ct mark set {port}"
-            )?;
-        }
-        for (from, to) in from.iter().flat_map(|from| to.iter().map(move |to| (from, to))) {
-            writeln!(
-                rules,
-                "add rule ip cuts lost meta l4proto tcp ct mark {} ct original proto-dst {} \
-                 numgen random mod 100 <= {} counter drop",
-                from.peer_port(),
-                to.peer_port(),
-                percent - 1
-            )?;
-        }
-        nft(&rules).map(drop)
-    }
-
-    /// Loses all packets between two sets of nodes.
-    pub fn cut(&self, one: &[&Node], other: &[&Node]) -> anyhow::Result<()> {
-        self.lose(one, other, 100)?;
-        self.lose(other, one, 100)
-    }
-
-    /// Loses nothing any more. Returns how many packets were lost.
-    pub fn heal(&self) -> anyhow::Result<u64> {
-        let rules = nft("list chain ip cuts lost")?;
-        nft("flush chain ip cuts lost; flush chain ip cuts dialled")?;
-        let counters = rules.split("counter packets ").skip(1);
-        Ok(counters.filter_map(|rest| rest.split(' ').next()?.parse::<u64>().ok()).sum())
-    }
+/// Which packets are lost.
+#[derive(Clone, Copy, Debug)]
+pub enum Packets {
+    /// All.
+    All,
+    /// Those of connections that the sender has dialled.
+    Dialled,
+    /// So many in a hundred.
+    Percent(u8),
 }
 
-fn nft(commands: &str) -> anyhow::Result<String> {
-    let output = Command::new("nft").arg(commands).output().context("nft cannot be run")?;
-    ensure!(output.status.success(), "nft: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+/// What is wrong with the network.
+#[derive(Debug, Default)]
+#[must_use = "it lasts until it is healed"]
+pub struct Outage {
+    hosts: BTreeMap<Ipv4Addr, Host>,
+    detours: Vec<Detour>,
+}
+
+impl Outage {
+    /// All packets between two sets of hosts are lost.
+    pub fn cut(one: &[Host], other: &[Host]) -> anyhow::Result<Self> {
+        Self::default().lose(one, other, Packets::All)?.lose(other, one, Packets::All)
+    }
+
+    /// Packets from some hosts to others are lost.
+    pub fn lose(mut self, from: &[Host], to: &[Host], packets: Packets) -> anyhow::Result<Self> {
+        for host in to {
+            let which = match packets {
+                Packets::All => String::new(),
+                Packets::Dialled => format!("tcp dport {}", host.peer_port),
+                Packets::Percent(percent) => format!("numgen random mod 100 < {percent}"),
+            };
+            self.add_rule(from, host, &format!("{which} counter drop"))?;
+        }
+        Ok(self)
+    }
+
+    /// Packets from some hosts to others are about so late.
+    pub async fn delay(mut self, from: &[Host], to: &[Host], by: Duration) -> anyhow::Result<Self> {
+        for host in to {
+            self.detours.push(Detour::open(host, by).await?);
+            self.add_rule(from, host, &format!("counter fwd to {ENTRANCE}"))?;
+        }
+        Ok(self)
+    }
+
+    /// Ends it. Returns how many packets it has met.
+    pub fn heal(self) -> anyhow::Result<u64> {
+        let mut met = 0;
+        for host in self.hosts.values() {
+            let rules = host.nft("list table netdev outage")?;
+            host.nft("delete table netdev outage")?;
+            let counters = rules.split("counter packets ").skip(1);
+            met += counters.filter_map(|it| it.split(' ').next()?.parse::<u64>().ok()).sum::<u64>();
+        }
+        Ok(met)
+    }
+
+    fn add_rule(&mut self, from: &[Host], to: &Host, rule: &str) -> anyhow::Result<()> {
+        if self.hosts.insert(to.address, to.clone()).is_none() {
+            to.nft(
+                "add table netdev outage
+                 add chain netdev outage arrival { type filter hook ingress device eth0 priority 0; }",
+            )?;
+        }
+        let senders: Vec<String> = from.iter().map(|host| host.address.to_string()).collect();
+        let senders = senders.join(", ");
+        to.nft(&format!("add rule netdev outage arrival ip saddr {{ {senders} }} {rule}")).map(drop)
+    }
 }

@@ -10,6 +10,7 @@ use futures_util::StreamExt;
 use kvapi::{Client, ClientOptions, WatchOptions, Watched};
 use tokio::task::JoinHandle;
 
+use crate::cluster::Cluster;
 use crate::history::{Operation, Outcome};
 use crate::wait::wait_for;
 
@@ -27,10 +28,12 @@ pub struct Watching {
 }
 
 impl Watching {
-    /// Watches the keys with a prefix through these nodes. Returns once it has begun.
-    pub async fn begin(addresses: &[String], prefix: &str) -> anyhow::Result<Self> {
-        let addresses: Result<Vec<_>, _> = addresses.iter().map(|it| it.parse()).collect();
-        let client = Client::new(&addresses?, ClientOptions::default());
+    /// Watches the keys with a prefix through any node. Returns once it has begun.
+    pub async fn begin(cluster: &Cluster, prefix: &str) -> anyhow::Result<Self> {
+        let addresses: Result<Vec<_>, _> =
+            cluster.addresses().iter().map(|it| it.parse()).collect();
+        let security = cluster.credentials().map(|it| it.security.clone());
+        let client = Client::new(&addresses?, ClientOptions { security, ..Default::default() });
         let options = WatchOptions { prefix: prefix.to_owned().into(), ..WatchOptions::default() };
         let mut watch = Box::pin(client.watch(options));
         match watch.next().await {
@@ -98,7 +101,7 @@ impl Watching {
             })
         };
         wait_for("the watch to tell everything", CATCH_UP_DEADLINE, async || {
-            missing().map_or(Ok(()), Err)
+            missing().filter(|_| !self.task.is_finished()).map_or(Ok(()), Err)
         })
         .await?;
         if self.task.is_finished() {

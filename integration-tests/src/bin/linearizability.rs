@@ -13,12 +13,15 @@ struct Arguments {
     /// Operations to reach; further ones follow until there were enough faults.
     #[arg(long, default_value_t = 20_000)]
     operations: usize,
-    /// Lets nodes join and leave meanwhile.
+    /// Lets nodes join, drain and be given up meanwhile.
     #[arg(long)]
     plans: bool,
-    /// Cuts the network instead of pausing processes; needs `scripts/own-network`.
+    /// Cuts the network instead of pausing processes; see `scripts/cuts`.
     #[arg(long)]
     cuts: bool,
+    /// Runs the containers of `docker-compose.yml`.
+    #[arg(long, requires = "cuts")]
+    compose: bool,
     /// How often each kind of fault strikes at the least.
     #[arg(long, default_value_t = 6)]
     rounds: usize,
@@ -33,9 +36,8 @@ async fn main() -> anyhow::Result<()> {
         options.kinds = Cut::ALL.map(Fault::Network).to_vec();
         options.kinds.push(Fault::PowerOff);
     }
-    if arguments.plans {
-        options.kinds.push(Fault::Plan);
-    }
+    options.faults_per_plan = arguments.plans.then_some(2);
+    options.uses_compose = arguments.compose;
     options.faults_min = arguments.rounds * options.kinds.len();
     let report = run(&options).await?;
     println!("seed {}: linearizable\n{report:#?}", arguments.seed);

@@ -1,7 +1,7 @@
 //! One node as a process: started, signalled, ended, and never lost sight of.
 
 use std::fs::{self, File};
-use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,8 +10,21 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
+use super::compose::Container;
 use super::ports::{self, Reservation};
+use crate::network::{self, Host};
 use crate::wait::wait_for;
+
+/// Where a node runs.
+#[derive(Debug)]
+pub(super) enum Place {
+    /// Beside the test.
+    Loopback,
+    /// In a network namespace.
+    Host(Host),
+    /// In a container, which has its own program and arguments. The child process is Docker's client.
+    Container(Container),
+}
 
 /// A node of a test cluster. Its process may be there or not; its name, ports and directory stay.
 #[derive(Debug)]
@@ -24,6 +37,7 @@ pub struct Node {
     pub data_dir: PathBuf,
     /// Where its output goes.
     pub log_path: PathBuf,
+    pub(super) place: Place,
     client: Reservation,
     peer: Reservation,
     program: Mutex<PathBuf>,
@@ -46,11 +60,17 @@ impl Node {
     ) -> anyhow::Result<Self> {
         let home = root.join(&name);
         fs::create_dir_all(&home).context("cannot make a node's directory")?;
+        let peer = ports::reserve()?;
+        let place = match network::is_own() {
+            true => Place::Host(Host::create(peer.port())?),
+            false => Place::Loopback,
+        };
         Ok(Self {
+            place,
             data_dir: home.join("data"),
             log_path: home.join("log"),
             client: ports::reserve()?,
-            peer: ports::reserve()?,
+            peer,
             program: Mutex::new(program),
             arguments: Vec::new(),
             own_arguments: Vec::new(),
@@ -95,17 +115,32 @@ impl Node {
 
     /// `host:port` of the HTTP API.
     pub fn client_address(&self) -> String {
-        self.client.address()
+        self.address(&self.client)
     }
 
     /// `host:port` where nodes talk to each other.
     pub fn peer_address(&self) -> String {
-        self.peer.address()
+        self.address(&self.peer)
     }
 
-    /// The port of that.
-    pub fn peer_port(&self) -> u16 {
-        self.peer.port()
+    pub(super) fn client_port(&self) -> u16 {
+        self.client.port()
+    }
+
+    fn address(&self, port: &Reservation) -> String {
+        match &self.place {
+            Place::Host(host) => format!("{}:{}", host.address, port.port()),
+            Place::Loopback | Place::Container(_) => port.address(),
+        }
+    }
+
+    /// Its place in a network that can be cut.
+    pub fn host(&self) -> anyhow::Result<Host> {
+        match &self.place {
+            Place::Loopback => bail!("networks are cut only under scripts/own-network"),
+            Place::Host(host) => Ok(host.clone()),
+            Place::Container(container) => container.host(),
+        }
     }
 
     /// Starts the process. Its output is appended to the log.
@@ -117,7 +152,25 @@ impl Node {
         fs::create_dir_all(&self.data_dir).context("cannot make the data directory")?;
         let log = File::options().create(true).append(true).open(&self.log_path);
         let log = log.with_context(|| format!("cannot open {}", self.log_path.display()))?;
-        let mut command = Command::new(self.program());
+        let mut command = self.command();
+        let started = command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log).spawn();
+        *child = Some(started.with_context(|| format!("cannot start {command:?}"))?);
+        match &self.place {
+            Place::Container(container) => container.wait_running(),
+            Place::Loopback | Place::Host(_) => Ok(()),
+        }
+    }
+
+    fn command(&self) -> Command {
+        let mut command = match &self.place {
+            Place::Container(container) => return container.start_command(),
+            Place::Loopback => Command::new(self.program()),
+            Place::Host(host) => {
+                let mut command = host.command(self.program());
+                command.args(self.credentials.is_none().then_some("--insecure"));
+                command
+            }
+        };
         command
             .args(["--name", &self.name, "--zone", &self.zone])
             .arg("--data-dir")
@@ -131,17 +184,8 @@ impl Node {
                     .flat_map(|all| [PathBuf::from("--credentials"), all.join(&self.name)]),
             )
             .args(&self.own_arguments)
-            .envs(self.environment.iter().map(|(name, value)| (name, value)))
-            .stdin(Stdio::null())
-            .stdout(log.try_clone()?)
-            .stderr(log);
-        if crate::network::is_own() {
-            command.gid(self.peer_port().into());
-        }
-        let started = command.spawn();
-        *child =
-            Some(started.with_context(|| format!("cannot start {}", self.program().display()))?);
-        Ok(())
+            .envs(self.environment.iter().map(|(name, value)| (name, value)));
+        command
     }
 
     /// Its process id, while it runs.
@@ -166,6 +210,9 @@ impl Node {
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         let child = self.child();
         let Some(child) = child.as_ref() else { bail!("{} does not run", self.name) };
+        if let Place::Container(container) = &self.place {
+            return container.signal(signal);
+        }
         // The child was not reaped, so the number cannot belong to another process.
         let pid = i32::try_from(child.id()).ok().and_then(Pid::from_raw);
         kill_process(pid.context("a process id is positive")?, signal)
@@ -175,7 +222,12 @@ impl Node {
     /// Ends the process with SIGKILL, also if it is stopped, and waits until it is gone.
     pub fn kill(&self) -> anyhow::Result<()> {
         let Some(mut child) = self.child().take() else { bail!("{} does not run", self.name) };
-        child.kill().with_context(|| format!("cannot kill {}", self.name))?;
+        match &self.place {
+            Place::Container(container) => container.signal(Signal::KILL)?,
+            Place::Loopback | Place::Host(_) => {
+                child.kill().with_context(|| format!("cannot kill {}", self.name))?;
+            }
+        }
         child.wait().with_context(|| format!("cannot wait for {}", self.name))?;
         Ok(())
     }
@@ -218,7 +270,12 @@ impl Node {
         if self.is_started() {
             bail!("{} runs", self.name);
         }
-        fs::remove_dir_all(&self.data_dir).context("cannot remove the data directory")
+        // The directory itself may be a volume.
+        for entry in fs::read_dir(&self.data_dir)? {
+            let path = entry?.path();
+            if path.is_dir() { fs::remove_dir_all(path)? } else { fs::remove_file(path)? }
+        }
+        Ok(())
     }
 
     /// Its resident memory in bytes.

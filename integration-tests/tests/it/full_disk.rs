@@ -222,7 +222,6 @@ async fn one_on_a_small_disk(reserve: &str) -> anyhow::Result<Option<(Cluster, S
     let cluster = Cluster::start_unfounded(options).await?;
     cluster.node(2).kill()?;
     cluster.node(2).wipe()?;
-    fs::create_dir_all(&cluster.node(2).data_dir)?;
     let Some(disk) = SmallDisk::mount(&cluster.node(2).data_dir)? else { return Ok(None) };
     cluster.node(2).start()?;
     cluster.wait_status(2, "/livez", 200).await?;

@@ -1,0 +1,214 @@
+//! Clients that fight over a few keys, with every kind of call, asking random nodes with little patience.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use rand::Rng;
+use rand::rngs::SmallRng;
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::caller::Caller;
+use crate::checker::OPERATIONS_PER_KEY_MAX;
+use crate::history::{Call, Operation, Outcome, RunClock};
+use crate::redis::RedisCaller;
+
+/// What the names of all keys begin with.
+pub const KEY_PREFIX: &str = "hot-";
+/// Keys in use at the same time.
+const HOT_KEYS: usize = 6;
+/// Reads that a client sends at the same time: a follower serves those that come while it asks its leader for another.
+const READS_AT_ONCE: usize = 3;
+/// Decisions of clients after which a key is replaced by a fresh one. All of them may be to read.
+const DECISIONS_PER_KEY: usize = OPERATIONS_PER_KEY_MAX / READS_AT_ONCE;
+/// Operations that a client sends without a pause.
+const BURST: usize = 3;
+/// How long values live that expire.
+const TTL_MS: std::ops::Range<u32> = 50..800;
+
+/// The keys in use. A key that has had enough operations is replaced by a fresh one.
+#[derive(Debug, Default)]
+pub struct HotKeys {
+    /// Per key in use: how often it was replaced, and how often it was drawn since.
+    slots: Mutex<[(usize, usize); HOT_KEYS]>,
+}
+
+impl HotKeys {
+    /// The key in a slot, for one operation.
+    pub fn draw(&self, slot: usize) -> String {
+        let mut slots = self.slots();
+        let (generation, drawn) = &mut slots[slot];
+        if *drawn >= DECISIONS_PER_KEY {
+            *generation += 1;
+            *drawn = 0;
+        }
+        *drawn += 1;
+        name(slot, *generation)
+    }
+
+    /// The keys in use now.
+    pub fn current(&self) -> Vec<String> {
+        let slots = self.slots();
+        slots.iter().enumerate().map(|(slot, (generation, _))| name(slot, *generation)).collect()
+    }
+
+    fn slots(&self) -> MutexGuard<'_, [(usize, usize); HOT_KEYS]> {
+        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn name(slot: usize, generation: usize) -> String {
+    format!("{KEY_PREFIX}{slot}-{generation}")
+}
+
+/// What the clients of a run have in common.
+#[derive(Debug, Default)]
+pub(crate) struct Shared {
+    pub keys: HotKeys,
+    pub stop: Arc<AtomicBool>,
+    pub operations: AtomicUsize,
+    pub unknown: AtomicUsize,
+}
+
+impl Shared {
+    /// Counts what was decided, and writes whose outcome is unknown.
+    fn count(&self, operation: &Operation) {
+        let is_unknown = operation.outcome == Outcome::Unknown;
+        if operation.outcome == Outcome::NotApplied || is_unknown && !operation.call.is_write() {
+            return;
+        }
+        self.unknown.fetch_add(usize::from(is_unknown), Ordering::Relaxed);
+        self.operations.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// What a client speaks.
+pub(crate) enum Protocol {
+    /// HTTP, with only what the first release knew.
+    Plain,
+    /// HTTP.
+    Http,
+    /// That of Redis, to the node with this address.
+    Redis(String),
+}
+
+pub(crate) struct HotClient {
+    number: u32,
+    /// One for each read at the same time; the first one writes.
+    callers: Vec<Caller>,
+    /// In their place, for clients of Redis.
+    redis: Option<RedisCaller>,
+    nodes: usize,
+    random: SmallRng,
+    /// The last version seen of the key in each slot.
+    versions: Vec<(String, u64)>,
+    values: u64,
+    shared: Arc<Shared>,
+    is_plain: bool,
+}
+
+impl HotClient {
+    pub fn new(
+        number: u32,
+        addresses: &[String],
+        protocol: Protocol,
+        random: SmallRng,
+        shared: Arc<Shared>,
+    ) -> Self {
+        let (is_plain, redis) = match protocol {
+            Protocol::Plain => (true, None),
+            Protocol::Http => (false, None),
+            Protocol::Redis(address) => (false, Some(RedisCaller::new(address))),
+        };
+        let callers = 0..if is_plain { 1 } else { READS_AT_ONCE };
+        Self {
+            number,
+            callers: callers.map(|_| Caller::new(addresses)).collect(),
+            redis,
+            nodes: addresses.len(),
+            random,
+            versions: vec![(String::new(), 0); HOT_KEYS],
+            values: 0,
+            shared,
+            is_plain,
+        }
+    }
+
+    /// Sends a burst every so often, until it is told to stop.
+    pub async fn run(mut self, pace: Duration, clock: RunClock) -> anyhow::Result<Vec<Operation>> {
+        let mut pace = interval(pace);
+        pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut history = Vec::new();
+        while !self.shared.stop.load(Ordering::Relaxed) {
+            pace.tick().await;
+            let slot = self.random.random_range(0..HOT_KEYS);
+            for _ in 0..BURST {
+                for operation in self.operate(slot, clock).await? {
+                    self.shared.count(&operation);
+                    history.push(operation);
+                }
+            }
+        }
+        Ok(history)
+    }
+
+    async fn operate(&mut self, slot: usize, clock: RunClock) -> anyhow::Result<Vec<Operation>> {
+        let key = self.shared.keys.draw(slot);
+        let call = self.choose(slot, &key);
+        let node = self.random.random_range(0..self.nodes);
+        let timeout = Duration::from_millis(self.random.random_range(200..900));
+        let client = self.number;
+        if let Some(redis) = &mut self.redis {
+            let called = clock.now();
+            let outcome = redis.call(&key, call, timeout).await?;
+            let returned = clock.now();
+            return Ok(vec![Operation { client, node, key, call, outcome, called, returned }]);
+        }
+        let at_once = if call.is_write() { 1 } else { self.callers.len() };
+        let asked = self.callers[..at_once].iter_mut().map(|caller| {
+            let key = key.clone();
+            async move {
+                let called = clock.now();
+                let outcome = caller.call(node, key.as_bytes(), call, timeout).await?.outcome;
+                let returned = clock.now();
+                anyhow::Ok(Operation { client, node, key, call, outcome, called, returned })
+            }
+        });
+        let operations = try_join_all(asked).await?;
+        match operations[0].outcome {
+            Outcome::Found { value: _, version }
+            | Outcome::Written(version)
+            | Outcome::Refused(Some(version)) => self.versions[slot] = (key, version),
+            Outcome::Holds(_)
+            | Outcome::Absent
+            | Outcome::Stored
+            | Outcome::Deleted
+            | Outcome::Exists
+            | Outcome::Refused(None)
+            | Outcome::NotApplied
+            | Outcome::Unknown => {}
+        }
+        Ok(operations)
+    }
+
+    fn choose(&mut self, slot: usize, key: &str) -> Call {
+        self.values += 1;
+        let value = u64::from(self.number) * 1_000_000_000 + self.values;
+        let (known_key, version) = &self.versions[slot];
+        let version = (known_key == key).then_some(*version);
+        match (self.random.random_range(0..100), version) {
+            (0..35, _) => Call::Get,
+            (35..40, _) if !self.is_plain => {
+                Call::PutFor { value, ttl_ms: self.random.random_range(TTL_MS) }
+            }
+            (35..60, _) => Call::Put(value),
+            (60..70, _) => Call::Delete,
+            (70..80, _) => Call::Create(value),
+            (80..95, Some(version)) => Call::Swap { version, value },
+            (95.., Some(version)) => Call::DeleteIf(version),
+            (80.., None) => Call::Get,
+            (i32::MIN..0, _) => unreachable!("drawn from 0 on"),
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! A network namespace with one link, `eth0`: that of a container, or one that is made for a process.
+
+use std::fs::File;
+use std::net::Ipv4Addr;
+use std::os::fd::AsRawFd;
+use std::path::Path;
+use std::process::{self, Command};
+use std::sync::Arc;
+
+use anyhow::Context;
+
+use crate::command::output_of;
+
+/// A node's place in the network. The namespace lasts while a clone does.
+#[derive(Clone, Debug)]
+pub struct Host {
+    /// The address of its link.
+    pub address: Ipv4Addr,
+    /// The port that other nodes dial.
+    pub peer_port: u16,
+    namespace: Arc<File>,
+}
+
+impl Host {
+    /// A new host on the switch of `scripts/own-network`. Its address is made of the port, which is reserved.
+    pub fn create(peer_port: u16) -> anyhow::Result<Self> {
+        let [high, low] = peer_port.to_be_bytes();
+        let (name, address) = (format!("host{peer_port}"), Ipv4Addr::new(10, 74, high, low));
+        output_of(Command::new("sh").arg("-ec").arg(format!(
+            "ip netns add {name}
+             ip link add {name} type veth peer name eth0 netns {name}
+             ip link set {name} master switch up
+             ip -n {name} address add {address}/16 dev eth0
+             ip -n {name} link set eth0 up
+             ip -n {name} link set lo up"
+        )))?;
+        let host = Self::open(&format!("/run/netns/{name}"), address, peer_port)?;
+        output_of(Command::new("ip").args(["netns", "delete", &name]))?;
+        Ok(host)
+    }
+
+    /// The host whose namespace is this file.
+    pub fn open(namespace: &str, address: Ipv4Addr, peer_port: u16) -> anyhow::Result<Self> {
+        let file = File::open(namespace).with_context(|| format!("cannot open {namespace}"))?;
+        Ok(Self { address, peer_port, namespace: Arc::new(file) })
+    }
+
+    /// A command that runs there.
+    pub fn command(&self, program: impl AsRef<Path>) -> Command {
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--net=/proc/{}/fd/{}", process::id(), self.namespace.as_raw_fd()));
+        command.arg(program.as_ref());
+        command
+    }
+
+    /// Gives commands to its nftables.
+    pub(super) fn nft(&self, commands: &str) -> anyhow::Result<String> {
+        output_of(self.command("nft").arg(commands))
+    }
+}

@@ -1,0 +1,250 @@
+//! Clients that read, write and compare-and-set many keys in each request. Their histories are too long to be searched, and are
+//! checked [by their versions](crate::checker::versioned).
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, bail, ensure};
+use kvapi::batch::{
+    BATCH_PATH, BatchAnswer, BatchOp, BatchRequest, OpKind, OpResult, VersionField,
+};
+use kvcore::Version;
+use rand::Rng;
+use rand::rngs::SmallRng;
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::checker::versioned::{self, Did, Expected, NEVER};
+use crate::history::{Call, Outcome, RunClock};
+use crate::wire::{Exchange, Request, Wire};
+
+/// Keys in use.
+const REGISTERS: usize = 1024;
+/// Operations in a request, each on another key.
+const BATCH: usize = 500;
+/// Time for a request.
+const TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// An operation on a register.
+#[derive(Clone, Copy, Debug)]
+pub struct Access {
+    register: usize,
+    call: Call,
+    outcome: Outcome,
+    called: u64,
+    returned: u64,
+}
+
+/// What was checked. What has no answer and left no trace is not counted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Verdict {
+    /// Reads, and conditions that were found false.
+    pub reads: usize,
+    /// Writes that took effect.
+    pub writes: usize,
+}
+
+/// A client of the registers.
+#[derive(Debug)]
+pub struct RegisterClient {
+    wires: Vec<Wire>,
+    random: SmallRng,
+    clock: RunClock,
+    /// The last version seen of each.
+    versions: Vec<Option<u64>>,
+    value: u64,
+}
+
+impl RegisterClient {
+    /// A client of the nodes at these addresses.
+    pub fn new(number: u64, addresses: &[String], random: SmallRng, clock: RunClock) -> Self {
+        let wires = addresses.iter().map(Wire::new).collect();
+        Self { wires, random, clock, versions: vec![None; REGISTERS], value: number << 40 }
+    }
+
+    /// Sends a request every so often until it is told to stop.
+    ///
+    /// # Errors
+    /// For an answer outside the contract.
+    pub async fn run(
+        mut self,
+        pace: Duration,
+        stop: Arc<AtomicBool>,
+    ) -> anyhow::Result<Vec<Access>> {
+        let mut pace = interval(pace);
+        pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut history = Vec::new();
+        while !stop.load(Ordering::Relaxed) {
+            pace.tick().await;
+            let registers = rand::seq::index::sample(&mut self.random, REGISTERS, BATCH);
+            let calls: Vec<_> = registers.iter().map(|it| (it, self.choose(it))).collect();
+            let called = self.clock.now().unsigned_abs();
+            let outcomes = self.ask(&calls).await?;
+            let returned = self.clock.now().unsigned_abs();
+            for ((register, call), outcome) in calls.into_iter().zip(outcomes) {
+                if let Outcome::Found { version, .. } | Outcome::Written(version) = outcome {
+                    self.versions[register] = Some(version);
+                }
+                history.push(Access { register, call, outcome, called, returned });
+            }
+        }
+        Ok(history)
+    }
+
+    fn choose(&mut self, register: usize) -> Call {
+        self.value += 1;
+        match (self.random.random_range(0..100_u8), self.versions[register]) {
+            (0..5, Some(version)) => Call::Swap { version, value: self.value },
+            (0..10, _) => Call::Put(self.value),
+            (10.., _) => Call::Get,
+        }
+    }
+
+    async fn ask(&mut self, calls: &[(usize, Call)]) -> anyhow::Result<Vec<Outcome>> {
+        let ops = calls.iter().map(|(register, call)| op_of(*register, *call)).collect();
+        let body = serde_json::to_vec(&BatchRequest { ops, atomic: false })?;
+        let request = Request { body: body.into(), ..Request::new("POST", BATCH_PATH) }
+            .header("content-type", "application/json")
+            // So that partitions that serve are heard of while others do not.
+            .header("kv-timeout-ms", self.random.random_range(200..1000).to_string());
+        let node = self.random.random_range(0..self.wires.len());
+        let of_all = match self.wires[node].exchange(&request, TIMEOUT).await {
+            Exchange::Answered(reply) if reply.status == 200 => {
+                let BatchAnswer { results } = serde_json::from_slice(&reply.body)?;
+                ensure!(results.len() == calls.len(), "{reply}");
+                return calls
+                    .iter()
+                    .zip(&results)
+                    .map(|(it, result)| outcome_of(it.1, result))
+                    .collect();
+            }
+            Exchange::Answered(reply) if matches!(reply.status, 429 | 503) => Outcome::NotApplied,
+            Exchange::Answered(reply) => bail!("a batch was answered with {reply}"),
+            Exchange::NotSent(_) => Outcome::NotApplied,
+            Exchange::Lost(_) => Outcome::Unknown,
+        };
+        Ok(vec![of_all; calls.len()])
+    }
+}
+
+fn op_of(register: usize, call: Call) -> BatchOp {
+    BatchOp {
+        key: Some(format!("register-{register}")),
+        value: call.value().map(|value| value.to_string()),
+        if_match: condition_of(call).map(VersionField::Number),
+        ..BatchOp::new(if call.is_write() { OpKind::Put } else { OpKind::Get })
+    }
+}
+
+fn condition_of(call: Call) -> Option<u64> {
+    if let Call::Swap { version, .. } = call { Some(version) } else { None }
+}
+
+fn outcome_of(call: Call, result: &OpResult) -> anyhow::Result<Outcome> {
+    Ok(match (result.status, call.is_write(), result.version, &result.value) {
+        (200, false, Some(version), Some(value)) => {
+            Outcome::Found { value: value.parse()?, version }
+        }
+        (404, false, ..) => Outcome::Absent,
+        (204, true, Some(version), _) => Outcome::Written(version),
+        (412, true, version, _) if condition_of(call).is_some() => Outcome::Refused(version),
+        (429 | 503 | 507, ..) if result.outcome == kvapi::Outcome::NotApplied => {
+            Outcome::NotApplied
+        }
+        (504, is_write, ..) if !is_write || result.outcome == kvapi::Outcome::Unknown => {
+            Outcome::Unknown
+        }
+        _ => bail!("{call:?} was answered with {result:?}"),
+    })
+}
+
+/// Checks what all clients saw.
+///
+/// # Errors
+/// If no order explains it.
+pub fn check(mut history: Vec<Access>) -> anyhow::Result<Verdict> {
+    history.sort_unstable_by_key(|access| access.register);
+    let mut verdict = Verdict::default();
+    for accesses in history.chunk_by(|one, other| one.register == other.register) {
+        let name = format!("register-{}", accesses[0].register);
+        let operations = versioned(accesses).context(name.clone())?;
+        versioned::check(&operations).map_err(|wrong| anyhow!("{name}: {wrong}"))?;
+        let reads = operations.iter().filter(|it| matches!(it.did, Did::Read(_))).count();
+        verdict.reads += reads;
+        verdict.writes += operations.len() - reads;
+    }
+    Ok(verdict)
+}
+
+/// The operations on one register, each with the version that it wrote or saw.
+fn versioned(accesses: &[Access]) -> anyhow::Result<Vec<versioned::Operation>> {
+    let possible =
+        accesses.iter().filter(|it| matches!(it.outcome, Outcome::Written(_) | Outcome::Unknown));
+    let possible: HashSet<u64> = possible.filter_map(|it| it.call.value()).collect();
+    let mut version_of = HashMap::new();
+    for access in accesses {
+        if let (_, Outcome::Found { value, version }) | (Some(value), Outcome::Written(version)) =
+            (access.call.value(), access.outcome)
+        {
+            ensure!(possible.contains(&value), "its write was refused or never sent: {access:?}");
+            let first = *version_of.entry(value).or_insert(version);
+            ensure!(first == version, "{value} has version {version} and version {first}");
+        }
+    }
+    let versions: HashSet<u64> = version_of.values().copied().collect();
+    let mut operations = Vec::new();
+    for &Access { call, outcome, called, returned, .. } in accesses {
+        let did = match (call.value().and_then(|value| version_of.get(&value)), outcome) {
+            (Some(version), _) => {
+                let expected = condition_of(call).map(|it| Expected::Version(Version(it)));
+                Did::Put(Version(*version), expected.unwrap_or(Expected::Anything))
+            }
+            (None, Outcome::Found { version, .. }) => Did::Read(Some(Version(version))),
+            (None, Outcome::Absent | Outcome::Refused(None)) => Did::Read(None),
+            // Any other version may be that of a write without an answer, which nobody has read.
+            (None, Outcome::Refused(Some(version))) if versions.contains(&version) => {
+                ensure!(condition_of(call) != Some(version), "{call:?} was refused, and was true");
+                Did::Read(Some(Version(version)))
+            }
+            (None, _) => continue,
+        };
+        let returned = if outcome == Outcome::Unknown { NEVER } else { returned };
+        operations.push(versioned::Operation { invoked: called, returned, did });
+    }
+    Ok(operations)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks calls that follow each other, after 1 was written with version 10.
+    fn is_legal(calls: &[(Call, Outcome)]) -> bool {
+        let calls = [(Call::Put(1), Outcome::Written(10))].iter().chain(calls);
+        let access = |(called, &(call, outcome))| Access {
+            register: 0,
+            call,
+            outcome,
+            called,
+            returned: called,
+        };
+        check((0..).zip(calls).map(access).collect()).is_ok()
+    }
+
+    #[test]
+    fn a_write_counts_once_it_is_acknowledged_or_seen_and_never_if_it_was_refused() {
+        let read = |value, version| (Call::Get, Outcome::Found { value, version });
+        let put = |outcome| (Call::Put(2), outcome);
+        let swap = |outcome| (Call::Swap { version: 10, value: 3 }, outcome);
+        assert!(is_legal(&[put(Outcome::Unknown), read(1, 10), read(2, 20)]));
+        assert!(is_legal(&[put(Outcome::Unknown), swap(Outcome::Refused(Some(20)))]));
+        assert!(!is_legal(&[put(Outcome::Unknown), read(2, 20), read(1, 10)]));
+        assert!(!is_legal(&[put(Outcome::Unknown), read(2, 20), read(2, 30)]));
+        assert!(!is_legal(&[put(Outcome::Written(20)), read(1, 10)]));
+        assert!(!is_legal(&[put(Outcome::Written(20)), swap(Outcome::Written(30))]));
+        assert!(!is_legal(&[put(Outcome::NotApplied), read(2, 20)]));
+        assert!(!is_legal(&[swap(Outcome::Refused(Some(10)))]));
+        assert!(!is_legal(&[(Call::Get, Outcome::Absent)]));
+    }
+}

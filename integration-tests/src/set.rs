@@ -1,0 +1,139 @@
+//! A set that only grows, listed again and again under faults: each listing has all that was acknowledged or listed before it
+//! began, nothing that was refused, and nothing twice.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use futures_util::TryStreamExt;
+use kvapi::scan::ScanOrder;
+use kvapi::{Client, ClientOptions, ScanOptions};
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use crate::caller::Caller;
+use crate::cluster::{Cluster, READY_DEADLINE};
+use crate::history::{Call, Outcome};
+use crate::wait::{hold, wait_for};
+
+/// What the names of all elements begin with.
+const PREFIX: &str = "set-";
+/// Elements that are added between two listings.
+const ADDED_BETWEEN: u64 = 25;
+/// Time between two of them.
+const PACE: Duration = Duration::from_millis(40);
+/// Time for one request.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What was checked.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Verdict {
+    /// Elements in the end.
+    pub elements: usize,
+    /// Listings that came to their end.
+    pub listings: usize,
+}
+
+/// The client that adds and lists.
+#[derive(Debug)]
+pub struct SetClient {
+    caller: Caller,
+    /// One for each node.
+    listers: Vec<Client>,
+    random: SmallRng,
+    known: Known,
+}
+
+impl SetClient {
+    /// A client of all nodes.
+    pub fn new(cluster: &Cluster, random: SmallRng) -> anyhow::Result<Self> {
+        let addresses = cluster.addresses();
+        let security = cluster.credentials().map(|it| it.security.clone());
+        let options = ClientOptions { deadline: TIMEOUT, security, ..Default::default() };
+        let lister = |address: &String| Ok(Client::new(&[address.parse()?], options.clone()));
+        let listers = addresses.iter().map(lister).collect::<anyhow::Result<_>>()?;
+        Ok(Self { caller: Caller::new(&addresses), listers, random, known: Known::default() })
+    }
+
+    /// Adds and lists until it is told to stop, and then lists through every node.
+    ///
+    /// # Errors
+    /// For a listing that is wrong.
+    pub async fn run(mut self, stop: Arc<AtomicBool>) -> anyhow::Result<Verdict> {
+        for element in (1_u64..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+            let node = self.random.random_range(0..self.listers.len());
+            let key = format!("{PREFIX}{element}");
+            let told = self.caller.call(node, key.as_bytes(), Call::Put(element), TIMEOUT).await?;
+            self.known.note(key, told.outcome);
+            let node = self.random.random_range(0..self.listers.len());
+            let order = if self.random.random() { ScanOrder::Key } else { ScanOrder::Partition };
+            if element % ADDED_BETWEEN == 0
+                && let Ok(listed) = list(&self.listers[node], order).await
+            {
+                self.known.check(listed).with_context(|| format!("a listing by node {node}"))?;
+            }
+            hold(PACE).await;
+        }
+        for lister in self.listers {
+            let look = async move || list(&lister, ScanOrder::Key).await;
+            self.known.check(wait_for("a last listing", READY_DEADLINE, look).await?)?;
+        }
+        Ok(Verdict { elements: self.known.surely.len(), listings: self.known.listings })
+    }
+}
+
+async fn list(client: &Client, order: ScanOrder) -> Result<Vec<String>, String> {
+    let options = ScanOptions { prefix: PREFIX.into(), order, ..ScanOptions::default() };
+    let keys = client.scan(options).map_ok(|it| String::from_utf8_lossy(&it.key).into_owned());
+    keys.try_collect().await.map_err(|error| error.to_string())
+}
+
+/// What is known of the set.
+#[derive(Debug, Default)]
+struct Known {
+    surely: BTreeSet<String>,
+    perhaps: BTreeSet<String>,
+    listings: usize,
+}
+
+impl Known {
+    fn note(&mut self, key: String, outcome: Outcome) {
+        if let Outcome::Written(_) = outcome {
+            self.surely.insert(key);
+        } else if outcome == Outcome::Unknown {
+            self.perhaps.insert(key);
+        }
+    }
+
+    fn check(&mut self, listed: Vec<String>) -> anyhow::Result<()> {
+        let length = listed.len();
+        let listed = BTreeSet::from_iter(listed);
+        ensure!(listed.len() == length, "an element was listed twice");
+        let lost: Vec<_> = self.surely.difference(&listed).take(10).collect();
+        ensure!(lost.is_empty(), "the set has lost {lost:?}");
+        let strange = listed.difference(&self.surely).find(|key| !self.perhaps.contains(*key));
+        ensure!(strange.is_none(), "{strange:?} was never added");
+        self.surely = listed;
+        self.listings += 1;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listing_has_all_that_was_known_and_nothing_that_was_refused() {
+        let mut known = Known::default();
+        known.note("a".into(), Outcome::Written(1));
+        known.note("b".into(), Outcome::Unknown);
+        known.note("c".into(), Outcome::NotApplied);
+        let listings = ["", "aa", "ac", "a", "ab", "a"];
+        let right =
+            listings.map(|keys| known.check(keys.chars().map(String::from).collect()).is_ok());
+        assert_eq!(right, [false, false, false, true, true, false]);
+    }
+}
