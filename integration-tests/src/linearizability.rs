@@ -336,7 +336,7 @@ impl Clients {
             clients.journals.spawn(client.run(options.pace / 2, stop()));
         }
         for number in 0..options.batch_clients {
-            let client = RegisterClient::new(number, &addresses, random(), clock);
+            let client = RegisterClient::new(number, cluster, random(), clock);
             clients.registers.spawn(client.run(BATCH_PACE, stop()));
         }
         clients.set.spawn(SetClient::new(cluster, random())?.run(stop()));

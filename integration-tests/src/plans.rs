@@ -146,7 +146,9 @@ pub async fn wait_plan(
         if plan.id > after && wanted(&plan) {
             return Ok(plan);
         }
-        Err(format!("plan {} is {}, its moves {}", plan.id, plan.phase, plan.stages()))
+        let PlanRecord { id, phase, signals, .. } = &plan;
+        let open = plan.moves.iter().find(|moved| moved.step.is_some());
+        Err(format!("plan {id} is {phase}, its moves {}; {signals:?}; {open:?}", plan.stages()))
     })
     .await
 }

@@ -1,5 +1,8 @@
 //! Clients that read, write and compare-and-set many keys in each request. Their histories are too long to be searched, and are
 //! checked [by their versions](crate::checker::versioned).
+//!
+//! Most requests are about all keys of one tag, and go to the node that was last known to lead them, which may be cut off or
+//! deposed by now. The others are about any keys, and go to any node.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -7,22 +10,28 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
+use kvapi::LocateAnswer;
 use kvapi::batch::{
     BATCH_PATH, BatchAnswer, BatchOp, BatchRequest, OpKind, OpResult, VersionField,
 };
+use kvapi::paths::locate_path;
 use kvcore::Version;
 use rand::Rng;
 use rand::rngs::SmallRng;
+use rand::seq::index::sample;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::checker::versioned::{self, Did, Expected, NEVER};
+use crate::cluster::Cluster;
 use crate::history::{Call, Outcome, RunClock};
 use crate::wire::{Exchange, Request, Wire};
 
-/// Keys in use.
-const REGISTERS: usize = 1024;
-/// Operations in a request, each on another key.
-const BATCH: usize = 500;
+/// Tags in use. The keys of a tag are in one partition.
+const TAGS: usize = 16;
+/// Keys of each.
+const KEYS: usize = 500;
+/// Keys in a request that is scattered over all tags.
+const SCATTERED: usize = 40;
 /// Time for a request.
 const TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -49,18 +58,30 @@ pub struct Verdict {
 #[derive(Debug)]
 pub struct RegisterClient {
     wires: Vec<Wire>,
+    names: Vec<String>,
     random: SmallRng,
     clock: RunClock,
     /// The last version seen of each.
     versions: Vec<Option<u64>>,
+    /// The node that is taken for the leader of each tag.
+    leaders: [Option<usize>; TAGS],
     value: u64,
 }
 
 impl RegisterClient {
-    /// A client of the nodes at these addresses.
-    pub fn new(number: u64, addresses: &[String], random: SmallRng, clock: RunClock) -> Self {
-        let wires = addresses.iter().map(Wire::new).collect();
-        Self { wires, random, clock, versions: vec![None; REGISTERS], value: number << 40 }
+    /// A client of all nodes.
+    pub fn new(number: u64, cluster: &Cluster, random: SmallRng, clock: RunClock) -> Self {
+        let wires = cluster.addresses().iter().map(Wire::new).collect();
+        let names = cluster.nodes().iter().map(|node| node.name.clone()).collect();
+        Self {
+            wires,
+            names,
+            random,
+            clock,
+            versions: vec![None; TAGS * KEYS],
+            leaders: [None; TAGS],
+            value: number << 40,
+        }
     }
 
     /// Sends a request every so often until it is told to stop.
@@ -77,10 +98,19 @@ impl RegisterClient {
         let mut history = Vec::new();
         while !stop.load(Ordering::Relaxed) {
             pace.tick().await;
-            let registers = rand::seq::index::sample(&mut self.random, REGISTERS, BATCH);
-            let calls: Vec<_> = registers.iter().map(|it| (it, self.choose(it))).collect();
+            let tag = self.random.random_range(0..TAGS);
+            let any = self.random.random_range(0..self.wires.len());
+            let (node, registers) = match self.leader(tag, any).await {
+                Some(leader) if self.random.random_ratio(4, 5) => {
+                    (leader, (tag * KEYS..).take(KEYS).collect())
+                }
+                Some(_) | None => {
+                    (any, sample(&mut self.random, TAGS * KEYS, SCATTERED).into_vec())
+                }
+            };
+            let calls: Vec<_> = registers.into_iter().map(|it| (it, self.choose(it))).collect();
             let called = self.clock.now().unsigned_abs();
-            let outcomes = self.ask(&calls).await?;
+            let outcomes = self.ask(node, &calls).await?;
             let returned = self.clock.now().unsigned_abs();
             for ((register, call), outcome) in calls.into_iter().zip(outcomes) {
                 if let Outcome::Found { version, .. } | Outcome::Written(version) = outcome {
@@ -92,6 +122,20 @@ impl RegisterClient {
         Ok(history)
     }
 
+    /// Who is taken for the leader of a tag. Every other time a node is asked.
+    async fn leader(&mut self, tag: usize, asked: usize) -> Option<usize> {
+        if self.random.random() {
+            let request = Request::get(locate_path(name(tag * KEYS).as_bytes()));
+            let Exchange::Answered(reply) = self.wires[asked].exchange(&request, TIMEOUT).await
+            else {
+                return None;
+            };
+            let leader = serde_json::from_slice::<LocateAnswer>(&reply.body).ok()?.leader?;
+            self.leaders[tag] = self.names.iter().position(|name| name == leader.name.as_str());
+        }
+        self.leaders[tag]
+    }
+
     fn choose(&mut self, register: usize) -> Call {
         self.value += 1;
         match (self.random.random_range(0..100_u8), self.versions[register]) {
@@ -101,14 +145,13 @@ impl RegisterClient {
         }
     }
 
-    async fn ask(&mut self, calls: &[(usize, Call)]) -> anyhow::Result<Vec<Outcome>> {
+    async fn ask(&mut self, node: usize, calls: &[(usize, Call)]) -> anyhow::Result<Vec<Outcome>> {
         let ops = calls.iter().map(|(register, call)| op_of(*register, *call)).collect();
         let body = serde_json::to_vec(&BatchRequest { ops, atomic: false })?;
         let request = Request { body: body.into(), ..Request::new("POST", BATCH_PATH) }
             .header("content-type", "application/json")
             // So that partitions that serve are heard of while others do not.
             .header("kv-timeout-ms", self.random.random_range(200..1000).to_string());
-        let node = self.random.random_range(0..self.wires.len());
         let of_all = match self.wires[node].exchange(&request, TIMEOUT).await {
             Exchange::Answered(reply) if reply.status == 200 => {
                 let BatchAnswer { results } = serde_json::from_slice(&reply.body)?;
@@ -128,9 +171,13 @@ impl RegisterClient {
     }
 }
 
+fn name(register: usize) -> String {
+    format!("{{register-{}}}{}", register / KEYS, register % KEYS)
+}
+
 fn op_of(register: usize, call: Call) -> BatchOp {
     BatchOp {
-        key: Some(format!("register-{register}")),
+        key: Some(name(register)),
         value: call.value().map(|value| value.to_string()),
         if_match: condition_of(call).map(VersionField::Number),
         ..BatchOp::new(if call.is_write() { OpKind::Put } else { OpKind::Get })
@@ -167,7 +214,7 @@ pub fn check(mut history: Vec<Access>) -> anyhow::Result<Verdict> {
     history.sort_unstable_by_key(|access| access.register);
     let mut verdict = Verdict::default();
     for accesses in history.chunk_by(|one, other| one.register == other.register) {
-        let name = format!("register-{}", accesses[0].register);
+        let name = name(accesses[0].register);
         let operations = versioned(accesses).context(name.clone())?;
         versioned::check(&operations).map_err(|wrong| anyhow!("{name}: {wrong}"))?;
         let reads = operations.iter().filter(|it| matches!(it.did, Did::Read(_))).count();

@@ -7,8 +7,11 @@ use std::time::Duration;
 use anyhow::bail;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// Pause between two looks at a condition.
-const POLL: Duration = Duration::from_millis(20);
+/// Pause between the first looks at a condition. Later it is a twentieth of the wait so far: looks take processor time from
+/// what is waited for.
+const POLL_MIN: Duration = Duration::from_millis(20);
+/// The longest pause.
+const POLL_MAX: Duration = Duration::from_millis(200);
 
 /// Looks again and again until `look` finds what it is after; its error is what it saw instead.
 ///
@@ -19,7 +22,8 @@ pub async fn wait_for<T>(
     deadline: Duration,
     mut look: impl AsyncFnMut() -> Result<T, String>,
 ) -> anyhow::Result<T> {
-    let until = Instant::now() + deadline;
+    let since = Instant::now();
+    let until = since + deadline;
     let mut last = "nothing".to_owned();
     loop {
         match timeout_at(until, look()).await {
@@ -27,10 +31,11 @@ pub async fn wait_for<T>(
             Ok(Err(seen)) => last = seen,
             Err(_) => bail!("{what}: a look did not end within {deadline:?}; last saw: {last}"),
         }
-        if Instant::now() + POLL >= until {
+        let pause = (since.elapsed() / 20).clamp(POLL_MIN, POLL_MAX);
+        if Instant::now() + pause >= until {
             bail!("{what}: not within {deadline:?}; last saw: {last}");
         }
-        sleep(POLL).await;
+        sleep(pause).await;
     }
 }
 

@@ -18,8 +18,8 @@ struct Arguments {
     /// How long faults strike in each at the least.
     #[arg(long, default_value_t = 300)]
     seconds: u64,
-    /// Clients that send batches, each with up to 2,500 operations a second.
-    #[arg(long, default_value_t = 4)]
+    /// Clients that send batches, each with up to 2,000 operations a second.
+    #[arg(long, default_value_t = 6)]
     batch_clients: u64,
 }
 
