@@ -40,13 +40,13 @@ impl Default for RouteCounts {
 }
 
 impl RouteCounts {
-    /// Notes a client's request that was answered by the last of `asked` nodes.
-    pub fn note(&self, asked: usize, is_forwarded: bool) {
+    /// Notes a client's request that was answered.
+    pub fn note(&self, is_misrouted: bool, is_forwarded: bool) {
         self.routed.fetch_add(1, Ordering::Relaxed);
         if is_forwarded {
             self.forwarded_total.increment(1);
         }
-        if asked > 1 {
+        if is_misrouted {
             self.misrouted.fetch_add(1, Ordering::Relaxed);
             self.misrouted_total.increment(1);
         }
@@ -84,11 +84,11 @@ mod tests {
     fn the_share_is_that_of_the_requests_since_the_last_look() {
         let counts = RouteCounts::default();
         for number in 0..100 {
-            counts.note(if number % 10 == 0 { 2 } else { 1 }, false);
+            counts.note(number % 10 == 0, false);
         }
         assert_eq!(counts.take_per_mille(), 100);
         assert_eq!(counts.take_per_mille(), 0);
-        counts.note(3, true);
+        counts.note(true, true);
         assert_eq!(counts.take_per_mille(), 0, "one request says nothing");
     }
 }

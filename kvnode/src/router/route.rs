@@ -1,5 +1,6 @@
 //! One request's way through the nodes that may execute it.
 
+use std::mem;
 use std::time::{Duration, Instant};
 
 use kvcore::GroupId;
@@ -22,7 +23,7 @@ pub(super) const PAUSE_LONGEST: Duration = Duration::from_millis(80);
 /// lead a group without a quorum. Twice an election's time, so that a new leader is there by then.
 pub(super) const ATTEMPT: Duration = Duration::from_secs(1);
 
-/// The longest that a write waits which can be repeated, before it is.
+/// The longest that a request waits which can be repeated, before it is.
 const ATTEMPT_LONGEST: Duration = Duration::from_secs(8);
 
 /// What an attempt that served nothing leaves to do.
@@ -61,6 +62,8 @@ impl Router {
         let mut pause = PAUSE_FIRST;
         let mut unreadable = None;
         let mut attempt = ATTEMPT;
+        let mut was_late = false;
+        let expected = self.known_leader(group);
         loop {
             let view = self.view().ok_or(RequestError::NotInitialised)?;
             let here = self.node.id();
@@ -86,9 +89,12 @@ impl Router {
             } else {
                 self.peers.call(to, request.clone().to_peer(), give_up).await.map(Q::answer)
             };
-            if !Q::IS_READ && is_left_open(&answer) {
-                *is_open = true;
-                // It may take long only because there is much to write, and each time there is more.
+            let may_have_written = !Q::IS_READ && is_left_open(&answer);
+            *is_open |= may_have_written;
+            let is_late = !matches!(answer, Ok(Ok(_))) && Instant::now() >= give_up;
+            // A write may take long only because there is much to write, and each time there is more. A leader that is late
+            // again would have been replaced by now if it hung: it is slow, or far away.
+            if may_have_written || (is_late && mem::replace(&mut was_late, true)) {
                 attempt = (2 * attempt).min(ATTEMPT_LONGEST);
             }
             match &answer {
@@ -108,7 +114,9 @@ impl Router {
                 Ok(Ok(answer)) => {
                     self.note_leader(group, Some(to));
                     if group.partition().is_some() {
-                        self.routed.note(asked.len(), to != here);
+                        // A leader that was asked last for its silence was known all the same.
+                        let is_misrouted = asked.len() > 1 && expected != Some(to);
+                        self.routed.note(is_misrouted, to != here);
                     }
                     return Ok((answer, to));
                 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvcore::message::PeerMessage;
 use kvcore::partition::{Action, Command, Condition, Once, Write, WriteOutcome};
-use kvcore::{Event, Faults, NotLeader, Refusal, Reply, Version};
+use kvcore::{Event, Faults, GroupId, NotLeader, Refusal, Reply, Version};
 use placement::{Epoch, NodeId};
 use tempfile::TempDir;
 
@@ -31,6 +31,8 @@ use storage::{Database, StorageSettings};
 enum Reaction {
     /// Applies it.
     Apply,
+    /// Finds the key of a read absent, after so long.
+    Late(Duration),
     /// Does not lead, and names who does.
     Name(Option<u128>),
     /// Refuses it.
@@ -84,6 +86,12 @@ impl PeerService for Peer {
                 let leader = leader.map(NodeId::from_u128);
                 answerer.refuse(PeerRefusal::NotLeader { leader, epoch: Epoch::new(1) });
             }
+            Reaction::Late(by) => {
+                tokio::spawn(async move {
+                    tokio::time::sleep(by).await;
+                    answerer.answer(PeerAnswer::Value { record: None, staleness_ms: None });
+                });
+            }
             Reaction::Refuse(refusal) => answerer.refuse(refusal),
             Reaction::Hold => self.script.held.lock().unwrap().push(answerer),
         }
@@ -108,7 +116,7 @@ fn fake_core(script: Script) -> CoreHandle {
                 }
                 Reaction::Refuse(PeerRefusal::Overwritten) => Reply::Refused(Refusal::Overwritten),
                 Reaction::Refuse(_) => Reply::Refused(Refusal::Overloaded),
-                Reaction::Hold => {
+                Reaction::Hold | Reaction::Late(_) => {
                     held.push(reply);
                     continue;
                 }
@@ -273,6 +281,36 @@ async fn a_read_that_hangs_is_asked_of_another_node() {
     let key = key_of(&setup.router, &[2, 3]);
     let served = setup.router.read(key, Consistency::Linearizable, within(LONG)).await.unwrap();
     assert_eq!(served.served_by.as_str(), "n3");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_from_a_leader_that_is_always_slow_is_served() {
+    let slow = Script::new((0..100).map(|_| Reaction::Late(ATTEMPT + ATTEMPT / 4)));
+    let setup = setup([Script::default(), slow, Script::default()]).await;
+    let key = key_of(&setup.router, &[2, 3]);
+    let served = setup.router.read(key, Consistency::Linearizable, within(10 * ATTEMPT)).await;
+    assert_eq!(served.unwrap().served_by.as_str(), "n2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_outdated_route_counts_as_misrouting_and_a_way_around_a_silent_leader_does_not() {
+    let times = |reaction: fn() -> Reaction| Script::new((0..200).map(|_| reaction()));
+    let follower = || times(|| Reaction::Name(Some(2)));
+    let setup = setup([follower(), times(|| Reaction::Apply), follower()]).await;
+    let (router, key) = (&setup.router, key_of(&setup.router, &[2, 3]));
+    router.write(put(&key), within(LONG)).await.unwrap();
+    for _ in 0..50 {
+        // As after a request of a client with little patience.
+        router.silent.add(NodeId::from_u128(2));
+        router.write(put(&key), within(LONG)).await.unwrap();
+    }
+    assert_eq!(router.take_misrouted_per_mille(), 0);
+    let group = GroupId::of_partition(router.partition_of(&key).unwrap());
+    for _ in 0..50 {
+        router.note_leader(group, Some(NodeId::from_u128(3)));
+        router.write(put(&key), within(LONG)).await.unwrap();
+    }
+    assert_eq!(router.take_misrouted_per_mille(), 1000);
 }
 
 #[tokio::test(flavor = "multi_thread")]
