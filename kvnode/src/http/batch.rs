@@ -31,6 +31,7 @@ use super::extract::{Deadline, NoParams, Params, json};
 use super::keys::{KeyHeaders, WriteHeaders};
 use super::problem::{Refusal, of_request, refuse};
 use super::quotas::Share;
+use super::read_turns::ReadTurns;
 use super::values::{bytes_of, text_or_base64};
 use super::writes::{
     TtlWord, not_taken, once_of, problem_of, require_level, require_writes, ttl_of,
@@ -212,7 +213,7 @@ async fn one_by_one(
     for (place, write) in writes.into_iter().enumerate() {
         by_key.entry(write.key.clone()).or_default().push((place, write));
     }
-    let room = Room::new(share);
+    let room = Room::new(share, by_key.len());
     let keys = by_key.into_values().map(|ops| in_turn(app, ops, options, &room));
     let mut results = vec![OpResult::default(); count];
     for (place, result) in join_all(keys).await.into_iter().flatten() {
@@ -245,7 +246,9 @@ async fn in_turn(
             (_, []) => return results,
             (Some(code), _) => vec![left_out(code); places.len()],
             (None, [read]) if read.action == Action::Read => {
-                vec![self::read(app, read.key.clone(), options, room).await]
+                let partition = app.service().view().map(|view| view.ring.partition_of(&read.key));
+                let read = self::read(app, read.key.clone(), options, room);
+                vec![room.reads.take(partition, read).await]
             }
             (None, _) => {
                 let told = write(app, writes, options, room).await;
@@ -287,19 +290,17 @@ const WRITE_BYTES_MAX: usize = 2 << 20;
 /// Room for the values that a batch reads, and how much it does at a time.
 struct Room {
     bytes: AtomicUsize,
-    reads: Semaphore,
+    reads: ReadTurns,
     written: Semaphore,
     /// What the values read take of the memory that all answers have.
     answers: Mutex<Share>,
 }
 
 impl Room {
-    fn new(answers: Share) -> Self {
-        /// Reads at a time: each may hold the longest value.
-        const READS_MAX: usize = 16;
+    fn new(answers: Share, keys: usize) -> Self {
         Self {
             bytes: AtomicUsize::new(BATCH_BYTES_MAX),
-            reads: Semaphore::new(READS_MAX),
+            reads: ReadTurns::new(keys),
             written: Semaphore::new(WRITE_BYTES_MAX),
             answers: Mutex::new(answers),
         }
@@ -325,7 +326,6 @@ fn held(read: OpResult, answers: &mut Share) -> OpResult {
 }
 
 async fn read(app: &App, key: Bytes, options: RequestOptions, room: &Room) -> OpResult {
-    let _turn = room.reads.acquire().await.expect("it is never closed");
     if !room.take(0) {
         return told(WriteResult::Unread, false);
     }

@@ -30,6 +30,7 @@ mod probes;
 pub mod problem;
 mod quotas;
 mod rate_limits;
+mod read_turns;
 mod recovery;
 mod ring;
 mod routes;

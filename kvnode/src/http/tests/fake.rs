@@ -201,6 +201,12 @@ impl Service for Fake {
     ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>> {
         Box::pin(async move {
             self.fail(&key, options)?;
+            if key.starts_with(b"{!electing}") {
+                tokio::time::sleep_until(options.deadline.into()).await;
+            }
+            if key.starts_with(b"{") && Instant::now() >= options.deadline {
+                return Err(RequestError::NoLeader { partition: self.partition(&key)? });
+            }
             let mut served = self.served(&key, self.record(&key))?;
             served.staleness_ms = (consistency == Consistency::Stale).then_some(40);
             Ok(served)

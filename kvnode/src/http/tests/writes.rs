@@ -220,6 +220,17 @@ async fn a_batch_reads_no_more_than_its_answer_has_room_for() {
 }
 
 #[tokio::test]
+async fn reads_of_a_partition_without_a_leader_hold_up_no_others_of_their_batch() {
+    let server = TestServer::founded().await;
+    let mut connection = server.connect().await;
+    let get = |tag, number| json!({"op": "get", "key": format!("{{{tag}}}{number}")});
+    let ops: Vec<_> = (0..900).map(|it| get("!electing", it)).chain([get("well", 0)]).collect();
+    let (_, answer) = batch(&mut connection, "KV-Timeout-Ms: 1500\r\n", &json!({"ops": ops})).await;
+    assert_eq!(answer["results"][899]["status"], 503);
+    assert_eq!(answer["results"][900]["status"], 404);
+}
+
+#[tokio::test]
 async fn reads_without_room_for_their_answer_do_not_part_the_writes_around_them() {
     let server = TestServer::founded().await;
     let mut connection = server.connect().await;
