@@ -119,9 +119,14 @@ impl Growth {
                 let outage =
                     Outage::cut(&[lost.host()?], &cluster.hosts(|it| it.name != lost.name)?)?;
                 self.let_repair(cluster).await?;
-                let plan =
-                    wait_plan(cluster, "the repair's end", self.last, PLAN_DEADLINE, is_finished)
-                        .await?;
+                let plan = wait_plan(
+                    cluster,
+                    "the repair's end",
+                    self.last,
+                    deadline(cluster),
+                    is_finished,
+                )
+                .await?;
                 outage.heal()?;
                 let status = lost.ended(READY_DEADLINE).await?;
                 ensure!(status.success(), "{} came too late, and ended with {status}", lost.name);
@@ -157,7 +162,7 @@ impl Growth {
         if !matches!(change, Change::Loss | Change::Isolation) {
             order(cluster, &["migrate", "finish", "--yes"]).await?;
         }
-        wait_plan(cluster, "the plan's end", self.last - 1, PLAN_DEADLINE, is_finished).await?;
+        wait_plan(cluster, "the plan's end", self.last - 1, deadline(cluster), is_finished).await?;
         for index in nodes {
             let node = cluster.node(index);
             match change {
@@ -179,7 +184,7 @@ impl Growth {
         let Some(under_way) = self.under_way.take() else { return Ok(None) };
         let what =
             format!("{:?} of {}", under_way.change, names(cluster, &under_way.nodes).join(" "));
-        let plan = wait_plan(cluster, &what, self.last - 1, PLAN_DEADLINE, has_moved).await?;
+        let plan = wait_plan(cluster, &what, self.last - 1, deadline(cluster), has_moved).await?;
         self.told.push(format!(
             "plan {}, {what}: {} moves in {:.1} s; meanwhile {}",
             plan.id,
@@ -189,6 +194,11 @@ impl Growth {
         ));
         Ok(Some(under_way))
     }
+}
+
+/// Time for the moves of a plan, of which there are more with more partitions.
+fn deadline(cluster: &Cluster) -> Duration {
+    PLAN_DEADLINE * cluster.partitions().div_ceil(64)
 }
 
 fn names<'a>(cluster: &'a Cluster, nodes: &[usize]) -> Vec<&'a str> {

@@ -33,6 +33,9 @@ async fn main() -> anyhow::Result<()> {
     println!("RINGKV_SEED={}", arguments.seed);
     let mut options = RunOptions::full(arguments.seed, arguments.operations);
     if arguments.cuts {
+        // Packets cost more where they pass a switch.
+        options.pace *= 4;
+        options.batch_clients = 1;
         options.kinds = Cut::ALL.map(Fault::Network).to_vec();
         options.kinds.push(Fault::PowerOff);
     }
