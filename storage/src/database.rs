@@ -111,7 +111,11 @@ impl Database {
             })?;
         let identity = match identity::load(&db).map_err(bad_value)? {
             Some(identity) => identity,
-            None if directory.fresh => identity::create(&db).map_err(bad_value)?,
+            None if directory.fresh => {
+                let identity = identity::create(&db).map_err(bad_value)?;
+                directory.finish()?;
+                identity
+            }
             None => return Err(OpenError::Unfinished { path: path.to_owned() }),
         };
         let snapshots = SnapshotDirectory::open(path, settings.snapshot_age_max)?;

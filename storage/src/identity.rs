@@ -1,8 +1,9 @@
 //! Who a data directory belongs to: the mark and the lock around the store, and the identity in it.
 //!
-//! A directory becomes a node's when it was empty: first `FORMAT` is written, then the store, then
-//! the identity in it, each durable before the next. A directory in which that did not finish, or
-//! from which a part is missing, is refused; it never becomes a new node by accident.
+//! A directory becomes a node's when it was empty: first `FORMAT.tmp` is made, then the store, then
+//! the identity in it, then `FORMAT`, each durable before the next. Until then nobody has heard of the
+//! node, so a start that did not get that far begins anew. A directory from which a part is missing
+//! later is refused; it never becomes a new node by accident.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, Write};
@@ -188,10 +189,14 @@ impl Directory {
             TryLockError::Error(source) => io("locking data directory")(source),
         })?;
         let (fresh, level) = match fs::read(path.join(FORMAT_FILE)) {
-            Ok(mark) => (false, level_of(path, &mark)?),
+            Ok(mark) => {
+                // The last process may have ended between renaming the mark and syncing that.
+                sync_directory(path).map_err(io("syncing data directory"))?;
+                (false, level_of(path, &mark)?)
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 refuse_foreign_files(path)?;
-                write_mark(path, Level::FIRST).map_err(io("marking data directory"))?;
+                begin(path).map_err(io("marking data directory"))?;
                 (true, Level::FIRST)
             }
             Err(source) => return Err(io("reading the mark of data directory")(source)),
@@ -199,6 +204,16 @@ impl Directory {
         // Where another user owns it, as on some mounted volumes, whoever did that has decided.
         let _ = fs::set_permissions(path, Permissions::from_mode(0o700));
         Ok(Self { path: path.to_owned(), fresh, level: Mutex::new(level), _lock: lock })
+    }
+
+    /// Marks a fresh directory as a node's, once the store and the identity are in it.
+    pub(super) fn finish(&self) -> Result<(), OpenError> {
+        let marked = sync_directory(&self.path).and_then(|()| write_mark(&self.path, Level::FIRST));
+        marked.map_err(|source| OpenError::Io {
+            what: "marking data directory",
+            path: self.path.clone(),
+            source,
+        })
     }
 
     /// Marks the directory before a state of this feature level is stored in it, so that an older program leaves
@@ -236,14 +251,26 @@ fn level_of(path: &Path, mark: &[u8]) -> Result<Level, OpenError> {
 
 fn refuse_foreign_files(path: &Path) -> Result<(), OpenError> {
     let io = |source| OpenError::Io { what: "listing data directory", path: path.into(), source };
+    let was_begun = path.join(FORMAT_FILE_UNFINISHED).exists();
     for entry in fs::read_dir(path).map_err(io)? {
         let name = entry.map_err(io)?.file_name();
-        if name != LOCK_FILE && name != FORMAT_FILE_UNFINISHED {
+        let is_ours =
+            name == LOCK_FILE || name == FORMAT_FILE_UNFINISHED || was_begun && name == STORE;
+        if !is_ours {
             let found = name.to_string_lossy().into_owned();
             return Err(OpenError::Foreign { path: path.to_owned(), found });
         }
     }
     Ok(())
+}
+
+/// Notes that a first start is under way, and clears away what an earlier one left.
+fn begin(path: &Path) -> io::Result<()> {
+    if path.join(STORE).exists() {
+        fs::remove_dir_all(path.join(STORE))?;
+    }
+    File::create(path.join(FORMAT_FILE_UNFINISHED))?;
+    sync_directory(path)
 }
 
 fn write_mark(path: &Path, level: Level) -> io::Result<()> {

@@ -135,7 +135,7 @@ fn a_cluster_of_another_hash_is_refused_by_name() {
 }
 
 #[test]
-fn a_first_start_that_was_cut_short_is_refused() {
+fn a_marked_directory_without_a_store_or_an_identity_is_refused() {
     let fixture = Fixture::new();
     let without_store = fixture.crash();
     fs::remove_dir_all(without_store.path().join("db")).unwrap();
@@ -165,4 +165,18 @@ fn a_start_that_was_cut_short_before_the_mark_may_be_repeated() {
     fs::write(directory.path().join("LOCK"), "").unwrap();
     fs::write(directory.path().join("FORMAT.tmp"), "ringkv da").unwrap();
     assert!(try_open(directory.path()).is_ok());
+}
+
+#[test]
+fn a_store_is_made_anew_only_where_the_first_start_did_not_finish() {
+    let used = Fixture::new().crash();
+    fs::rename(used.path().join("FORMAT"), used.path().join("FORMAT.tmp")).unwrap();
+    assert!(matches!(try_open(used.path()), Err(OpenError::Foreign { .. })));
+
+    let directory = tempfile::tempdir().unwrap();
+    fs::create_dir(directory.path().join("db")).unwrap();
+    fs::write(directory.path().join("db/CURRENT"), "MANIFEST-000001\n").unwrap();
+    assert!(matches!(try_open(directory.path()), Err(OpenError::Foreign { .. })));
+    fs::write(directory.path().join("FORMAT.tmp"), "").unwrap();
+    open(directory.path());
 }
