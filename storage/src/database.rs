@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use kvcore::storage::Boot;
-use rocksdb::{ColumnFamily, DB, ErrorKind, ReadOptions, ReadTier, WriteOptions};
+use rocksdb::{ColumnFamily, DB, ReadOptions, ReadTier, WriteOptions};
 
 use super::boot;
 use super::damage;
-use super::error::{Damage, OpenError, StorageError};
+use super::error::{Damage, OpenError, StorageError, is_in_the_data};
 use super::fatal::store_failed;
 use super::identity::{self, Directory, Identity};
 use super::keys::Family;
@@ -224,12 +224,6 @@ impl Database {
     pub(super) fn family(&self, family: Family) -> &ColumnFamily {
         self.inner.db.cf_handle(family.name()).expect("opened with every column family")
     }
-}
-
-/// Whether RocksDB refuses because of what it found: damage, or a file that is gone. All other errors
-/// of the operating system say nothing of the data.
-fn is_in_the_data(error: &rocksdb::Error) -> bool {
-    error.kind() != ErrorKind::IOError || error.as_ref().contains("No such file")
 }
 
 impl std::fmt::Debug for Database {

@@ -8,6 +8,7 @@ use kvcore::level::UnsupportedLevel;
 use kvcore::partition::RecordError;
 use kvcore::storage::StoreError;
 use placement::SnapshotError;
+use rocksdb::ErrorKind;
 use thiserror::Error;
 
 use super::keys::{self, Family};
@@ -107,6 +108,12 @@ pub fn chain(error: &dyn std::error::Error) -> String {
 /// RocksDB has the system's words for it, and no kind.
 fn is_out_of_space(error: &dyn std::error::Error) -> bool {
     chain(error).contains("No space left on device")
+}
+
+/// Whether RocksDB refuses because of what it found: damage, or a file that is gone. All other errors
+/// of the operating system say nothing of the data.
+pub(super) fn is_in_the_data(error: &rocksdb::Error) -> bool {
+    error.kind() != ErrorKind::IOError || error.as_ref().contains("No such file")
 }
 
 /// What is damaged in a data directory.
@@ -229,6 +236,9 @@ impl OpenError {
             StorageError::Value {
                 source: ValueError::Decode(DecodeError::Level(source)), ..
             } => Self::NewerLevel { path, source },
+            StorageError::Engine { source, .. } if !is_in_the_data(&source) => {
+                Self::Unavailable { path, source }
+            }
             error => Self::Damaged { path, source: Damage::Value(error) },
         }
     }

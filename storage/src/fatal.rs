@@ -34,6 +34,9 @@ pub fn store_failed(error: &dyn Error) -> ! {
             ". If it ends like this again, start the node with a new, empty data directory and replace the old one \
              with `kvctl replace`"
         }
+        false if words.contains("Input/output error") => {
+            ". Start the node again once the disk works, or replace it with `kvctl replace`"
+        }
         false => "",
     };
     let _ = writeln!(

@@ -507,3 +507,12 @@ fn a_flipped_bit_in_a_table_file_is_an_error_and_never_a_wrong_value() {
     }
     assert!(errors >= 10, "only {errors} of 12 flips were noticed");
 }
+
+#[test]
+fn an_error_of_the_system_after_the_store_has_opened_is_not_called_damage() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let options = rocksdb::Options::default();
+    let source = rocksdb::SstFileWriter::create(&options).open(file.path().join("x")).unwrap_err();
+    let error = OpenError::of_value(file.path(), crate::StorageError::engine("reading")(source));
+    assert!(matches!(error, OpenError::Unavailable { .. }), "{error}");
+}
