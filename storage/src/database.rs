@@ -15,6 +15,7 @@ use super::error::{Damage, OpenError, StorageError, is_in_the_data};
 use super::fatal::store_failed;
 use super::identity::{self, Directory, Identity};
 use super::keys::Family;
+use super::manifest;
 use super::no_room;
 use super::options::{self, StorageSettings};
 use super::read_point::ReadPoint;
@@ -42,7 +43,7 @@ pub(super) struct Inner {
     /// How many [`ReadPoint`]s there are.
     pub(super) read_points: AtomicUsize,
     pub(super) snapshots: SnapshotDirectory,
-    /// Held while a copy becomes data, or stops to be wanted.
+    /// Held while a copy becomes data, or stops to be wanted, and while the mark of the manifest is moved.
     pub(super) incoming: Mutex<()>,
     /// Held while the mark of the write-ahead log is moved, so that it never goes back.
     pub(super) marking: Mutex<()>,
@@ -88,15 +89,7 @@ impl Database {
             if !Directory::holds_store(path) {
                 return Err(OpenError::Unfinished { path: path.to_owned() });
             }
-            let checked = wal::prepare(&directory.store(), synced::mark(path));
-            checked.map_err(|error| match error {
-                wal::WalError::Damage(source) => damaged(Damage::Wal(source)),
-                wal::WalError::Io(source) => OpenError::Io {
-                    what: "reading the write-ahead log of data directory",
-                    path: path.to_owned(),
-                    source,
-                },
-            })?;
+            prepare_logs(&directory)?;
         }
         let known_damage = damage::known(path);
         let db = options::database(&settings, directory.fresh)
@@ -224,6 +217,23 @@ impl Database {
     pub(super) fn family(&self, family: Family) -> &ColumnFamily {
         self.inner.db.cf_handle(family.name()).expect("opened with every column family")
     }
+}
+
+/// Makes the manifest and the write-ahead log ready to be replayed.
+fn prepare_logs(directory: &Directory) -> Result<(), OpenError> {
+    let (path, store) = (&directory.path, directory.store());
+    let refusal = |error, damage: fn(wal::WalDamage) -> Damage| match error {
+        wal::WalError::Damage(source) => {
+            OpenError::Damaged { path: path.clone(), source: damage(source) }
+        }
+        wal::WalError::Io(source) => {
+            OpenError::Io { what: "reading the logs of data directory", path: path.clone(), source }
+        }
+    };
+    manifest::prepare(&store, synced::mark(path, synced::MANIFEST))
+        .map_err(|error| refusal(error, Damage::Manifest))?;
+    wal::prepare(&store, synced::mark(path, synced::WAL))
+        .map_err(|error| refusal(error, Damage::Wal))
 }
 
 impl std::fmt::Debug for Database {

@@ -125,6 +125,9 @@ pub enum Damage {
     /// The write-ahead log is broken before its end.
     #[error("the write-ahead log is broken before its end")]
     Wal(#[source] WalDamage),
+    /// RocksDB's manifest lacks something that was durable.
+    #[error("the list of table files has lost records")]
+    Manifest(#[source] WalDamage),
     /// A value is bad.
     #[error(transparent)]
     Value(StorageError),

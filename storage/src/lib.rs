@@ -22,6 +22,7 @@ mod guard;
 mod identity;
 pub mod keys;
 mod log;
+mod manifest;
 mod no_room;
 mod options;
 mod page;

@@ -1,12 +1,13 @@
-//! The mark of how much of the write-ahead log is durable at the least.
+//! The marks of how much of the write-ahead log and of the manifest is durable at the least.
 //!
-//! It tells what a power cut has torn from what a disk has lost ([`super::wal`]). It is written after the sync that it speaks
+//! A mark tells what a power cut has torn from what a disk has lost ([`super::wal`]). It is written after the sync that it speaks
 //! of, by a thread that nobody waits for, so it is about a second behind and never ahead.
 
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::MutexGuard;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -14,30 +15,47 @@ use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::database::Database;
+use super::manifest;
 use super::wal::{self, Position};
 
-const FILE: &str = "SYNCED";
+/// The files of the marks.
+pub(super) const WAL: &str = "SYNCED";
+pub(super) const MANIFEST: &str = "SYNCED-MANIFEST";
 /// Each time costs two syncs.
 const MARK_EVERY: Duration = Duration::from_secs(1);
 
 /// The mark in a data directory; none if it is missing or damaged.
-pub(super) fn mark(directory: &Path) -> Option<Position> {
-    let bytes = fs::read(directory.join(FILE)).ok()?;
+pub(super) fn mark(directory: &Path, name: &str) -> Option<Position> {
+    let bytes = fs::read(directory.join(name)).ok()?;
     let (&[log, offset, _], []) = bytes.as_chunks::<8>() else { return None };
     let position = Position { log: u64::from_le_bytes(log), offset: u64::from_le_bytes(offset) };
     (encode(position) == bytes).then_some(position)
 }
 
 impl Database {
-    /// Makes everything written so far durable, and moves the mark there.
+    /// Makes the manifest durable, and moves its mark to its end.
+    pub(super) fn mark_manifest(&self, _incoming: &MutexGuard<'_, ()>) {
+        let end = manifest::sync(&self.inner.directory.store(), mark(self.path(), MANIFEST));
+        let marked =
+            end.and_then(|end| end.map_or(Ok(()), |end| write(self.path(), MANIFEST, end)));
+        if let Err(error) = marked {
+            tracing::debug!(%error, "the mark of the manifest stays behind");
+        }
+    }
+
+    /// Makes everything written so far durable, and moves the marks there.
     pub(super) fn sync_and_mark(&self) {
+        // A copy that becomes data just now moves this mark itself.
+        if let Ok(incoming) = self.inner.incoming.try_lock() {
+            self.mark_manifest(&incoming);
+        }
         let _alone = self.inner.marking.lock();
         let end = wal::end(&self.inner.directory.store()).ok();
-        if end.is_some() && end == mark(self.path()) {
+        if end.is_some() && end == mark(self.path(), WAL) {
             return;
         }
         self.sync_or_exit();
-        if let Some(Err(error)) = end.map(|end| write(self.path(), end)) {
+        if let Some(Err(error)) = end.map(|end| write(self.path(), WAL, end)) {
             // The old mark is still true, and a disk that is full or broken is told of elsewhere.
             tracing::debug!(%error, "the mark of the write-ahead log stays behind");
         }
@@ -72,9 +90,9 @@ impl Drop for Marker {
 }
 
 /// In place and within one sector, which a disk writes as a whole.
-fn write(directory: &Path, position: Position) -> io::Result<()> {
+fn write(directory: &Path, name: &str, position: Position) -> io::Result<()> {
     let file =
-        File::options().create(true).truncate(false).write(true).open(directory.join(FILE))?;
+        File::options().create(true).truncate(false).write(true).open(directory.join(name))?;
     if file.metadata()?.len() == 0 {
         File::open(directory)?.sync_all()?;
     }
@@ -96,15 +114,15 @@ mod tests {
     #[test]
     fn a_damaged_mark_is_none() {
         let directory = tempfile::tempdir().unwrap();
-        let (position, file) = (Position { log: 7, offset: 258 }, directory.path().join(FILE));
-        write(directory.path(), position).unwrap();
-        assert_eq!(mark(directory.path()), Some(position));
+        let (position, file) = (Position { log: 7, offset: 258 }, directory.path().join(WAL));
+        write(directory.path(), WAL, position).unwrap();
+        assert_eq!(mark(directory.path(), WAL), Some(position));
         let mut bytes = fs::read(&file).unwrap();
         assert_eq!(bytes[..16], [7, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]);
         bytes[9] ^= 1;
         for damaged in [&bytes[..], &[0; 24], &[]] {
             fs::write(&file, damaged).unwrap();
-            assert_eq!(mark(directory.path()), None);
+            assert_eq!(mark(directory.path(), WAL), None);
         }
     }
 }

@@ -139,7 +139,7 @@ fn find_tear(store: &Path, synced: Position) -> io::Result<Option<Position>> {
 }
 
 /// What is wrong with a record.
-enum Flaw {
+pub(super) enum Flaw {
     /// Its part of a sector was never written.
     Zeroed,
     /// Anything else.
@@ -148,7 +148,7 @@ enum Flaw {
 
 /// The first record that is not intact, in the block with this offset and those after it. That the file ends in the
 /// middle of a record is no flaw.
-fn first_flaw(mut file: File, from: u64) -> io::Result<Option<(u64, Flaw)>> {
+pub(super) fn first_flaw(mut file: File, from: u64) -> io::Result<Option<(u64, Flaw)>> {
     let mut block_at = file.seek(SeekFrom::Start(from - from % BLOCK_BYTES as u64))?;
     let mut block = Vec::with_capacity(BLOCK_BYTES);
     while file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block)? > 0 {

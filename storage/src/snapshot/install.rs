@@ -298,7 +298,7 @@ impl SnapshotInstaller {
 
     fn ingest(&self, directory: &Path, files: Vec<PathBuf>) -> Result<(), InstallError> {
         // A sweep of the generation comes before this, and then its directory is gone, or after.
-        let _held = self.database.incoming_lock();
+        let held = self.database.incoming_lock();
         if !partial::is_there(directory) {
             return Err(InstallError::Failed);
         }
@@ -323,6 +323,8 @@ impl SnapshotInstaller {
             .db
             .ingest_external_file_cf_opts(data, &options, files)
             .map_err(StorageError::engine("ingesting table files"))?;
+        // At once: nothing else would show that the manifest has lost these files.
+        self.database.mark_manifest(&held);
         Ok(())
     }
 }

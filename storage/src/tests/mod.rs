@@ -4,6 +4,7 @@ mod copies;
 mod damage;
 mod identity;
 mod layout;
+mod manifest;
 mod reads;
 mod restart;
 mod snapshots;

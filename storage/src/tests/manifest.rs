@@ -1,0 +1,67 @@
+//! The end of RocksDB's manifest: what nothing rests on may be dropped, and nothing else.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use kvcore::Generation;
+use kvcore::storage::WriteOp;
+use tempfile::TempDir;
+
+use super::snapshots::{FRESH, build, chunks};
+use super::support::*;
+use crate::OpenError;
+use crate::snapshot::SnapshotInstaller;
+
+/// So long that what the manifest says of its file takes several sectors.
+const KEY: &[u8] = &[b'k'; 1000];
+
+fn manifest(directory: &Path) -> PathBuf {
+    let name = fs::read_to_string(directory.join("db/CURRENT")).unwrap();
+    directory.join("db").join(name.trim_end())
+}
+
+/// A store that has ingested a copy, and its files as they were just before.
+fn ingested() -> (Fixture, TempDir) {
+    let mut fixture = Fixture::with_replica(1);
+    fixture.put(1, KEY, record(1, b"v"));
+    let manifest = build(&fixture).manifest;
+    let chunks = chunks(&fixture, &manifest);
+    let mut installer =
+        SnapshotInstaller::begin(&fixture.database, manifest, PARTITION, FRESH).unwrap();
+    installer.add_chunk(0, &chunks[0]).unwrap();
+    let before = fixture.crash();
+    installer.finish().unwrap();
+    (fixture, before)
+}
+
+fn has_its_record(directory: &Path) -> bool {
+    open(directory).0.get(PARTITION, Generation(1), KEY).unwrap().is_some()
+}
+
+fn is_refused(directory: &Path) -> bool {
+    matches!(try_open(directory), Err(OpenError::Damaged { .. }))
+}
+
+#[test]
+fn a_record_that_a_power_cut_has_torn_is_dropped() {
+    let (fixture, before) = ingested();
+    let mut bytes = fs::read(manifest(fixture.directory.path())).unwrap();
+    let sector = bytes.len() / 512 * 512 - 512;
+    bytes[sector..sector + 512].fill(0);
+    fs::write(manifest(before.path()), bytes).unwrap();
+    assert!(has_its_record(before.path()));
+}
+
+#[test]
+fn a_manifest_that_has_lost_the_files_of_a_copy_in_use_refuses_to_open() {
+    let (mut fixture, before) = ingested();
+    fixture.write(vec![WriteOp::Replica { group: group(), record: replica_record(FRESH.get()) }]);
+    let shortened = fs::read(manifest(before.path())).unwrap();
+    let mut zeroed = shortened.clone();
+    zeroed.resize(fs::read(manifest(fixture.directory.path())).unwrap().len(), 0);
+    for bytes in [shortened, zeroed] {
+        let copy = fixture.crash();
+        fs::write(manifest(copy.path()), bytes).unwrap();
+        assert!(is_refused(copy.path()));
+    }
+}
