@@ -19,7 +19,7 @@ use super::manifest;
 use super::no_room;
 use super::options::{self, StorageSettings};
 use super::read_point::ReadPoint;
-use super::snapshot::SnapshotDirectory;
+use super::snapshot::{self, SnapshotDirectory};
 use super::sweep::Deleted;
 use super::synced;
 use super::trash::{self, Trash};
@@ -82,7 +82,6 @@ impl Database {
         settings: StorageSettings,
     ) -> Result<(Self, Boot, Identity), OpenError> {
         let directory = Directory::claim(path)?;
-        let damaged = |source| OpenError::Damaged { path: path.to_owned(), source };
         let bad_value = |error| OpenError::of_value(path, error);
 
         if !directory.fresh {
@@ -92,16 +91,7 @@ impl Database {
             prepare_logs(&directory)?;
         }
         let known_damage = damage::known(path);
-        let db = options::database(&settings, directory.fresh)
-            .and_then(|mut options| {
-                trash::postpone_deletions(&mut options)?;
-                let families = options::families(&settings, known_damage.is_empty())?;
-                DB::open_cf_descriptors(&options, directory.store(), families)
-            })
-            .map_err(|source| match is_in_the_data(&source) {
-                true => damaged(Damage::Engine(source)),
-                false => OpenError::Unavailable { path: path.to_owned(), source },
-            })?;
+        let db = open_engine(&directory, &settings, known_damage.is_empty())?;
         let identity = match identity::load(&db).map_err(bad_value)? {
             Some(identity) => identity,
             None if directory.fresh => {
@@ -234,6 +224,30 @@ fn prepare_logs(directory: &Directory) -> Result<(), OpenError> {
         .map_err(|error| refusal(error, Damage::Manifest))?;
     wal::prepare(&store, synced::mark(path, synced::WAL))
         .map_err(|error| refusal(error, Damage::Wal))
+}
+
+/// Opens RocksDB. `compacts` says whether compactions begin by themselves.
+fn open_engine(
+    directory: &Directory,
+    settings: &StorageSettings,
+    compacts: bool,
+) -> Result<DB, OpenError> {
+    let (path, store) = (&directory.path, directory.store());
+    let io = |source| OpenError::Io { what: "opening data directory", path: path.clone(), source };
+    let open = || {
+        let mut options = options::database(settings, directory.fresh)?;
+        trash::postpone_deletions(&mut options)?;
+        DB::open_cf_descriptors(&options, &store, options::families(settings, compacts)?)
+    };
+    let was_copying = !snapshot::list(path).map_err(io)?.is_empty();
+    let opened = match synced::mark(path, synced::MANIFEST).filter(|_| was_copying) {
+        Some(synced) => manifest::open_after_ingestion(&store, synced, open).map_err(io)?,
+        None => open(),
+    };
+    opened.map_err(|source| match is_in_the_data(&source) {
+        true => OpenError::Damaged { path: path.clone(), source: Damage::Engine(source) },
+        false => OpenError::Unavailable { path: path.clone(), source },
+    })
 }
 
 impl std::fmt::Debug for Database {

@@ -82,6 +82,11 @@ impl StorageError {
         chain(self).contains("Writer has previous error")
     }
 
+    /// Whether RocksDB could not sync its manifest.
+    pub(super) fn is_of_a_manifest_sync(&self) -> bool {
+        chain(self).split_once("sync: ").is_some_and(|(_, file)| file.contains("/MANIFEST-"))
+    }
+
     /// A value that contradicts what else is stored.
     pub(super) fn contradiction(family: Family, key: &[u8], what: String) -> Self {
         Self::value(family, key, ValueError::Contradiction(what))

@@ -6,8 +6,12 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use rocksdb::DB;
+
+use super::error::is_in_the_data;
 use super::identity::sync_directory;
 use super::wal::{self, Flaw, Position, WalDamage, WalError};
 
@@ -27,6 +31,52 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
         tracing::warn!(%file, offset, "the list of table files was torn, as by a power cut; its end is dropped");
     }
     Ok(())
+}
+
+/// Opens a store in which the sync of an ingestion may have failed. RocksDB then deletes the table files, but leaves
+/// their record in the manifest, and misses them at every start.
+///
+/// Records behind the mark are dropped, the newest first, for as long as a table file is missing. No copy in use rests
+/// on them, and without that of a flush or a compaction RocksDB opens only if it still has their input. If it does not
+/// open, the manifest is put back.
+pub(super) fn open_after_ingestion(
+    store: &Path,
+    synced: Position,
+    open: impl Fn() -> Result<DB, rocksdb::Error>,
+) -> io::Result<Result<DB, rocksdb::Error>> {
+    let misses_a_table = |error: &rocksdb::Error| error.as_ref().contains(".sst: No such file");
+    let mut refusal = match open() {
+        Err(error) if misses_a_table(&error) => error,
+        opened => return Ok(opened),
+    };
+    let Some((_, path)) = current(store)?.filter(|(log, _)| *log == synced.log) else {
+        return Ok(Err(refusal));
+    };
+    let (bytes, file) = (fs::read(&path)?, File::options().write(true).open(&path)?);
+    let mut kept = bytes.len();
+    for offset in
+        wal::offsets(&bytes).into_iter().rev().take_while(|at| *at as u64 >= synced.offset)
+    {
+        kept = offset;
+        file.set_len(kept as u64)?;
+        match open() {
+            Ok(db) => {
+                tracing::warn!(
+                    "the disk failed while a copy was put in place; it will be taken again"
+                );
+                return Ok(Ok(db));
+            }
+            Err(error) if misses_a_table(&error) => {}
+            Err(error) if is_in_the_data(&error) => break,
+            Err(error) => {
+                refusal = error;
+                break;
+            }
+        }
+    }
+    file.write_all_at(&bytes[kept..], kept as u64)?;
+    file.sync_all()?;
+    Ok(Err(refusal))
 }
 
 /// Makes the manifest durable and returns where it ends, unless that is at the mark.

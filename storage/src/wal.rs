@@ -264,6 +264,19 @@ fn walk(block: &[u8]) -> Walk {
     }
 }
 
+/// Where the records of a log begin.
+pub(super) fn offsets(log: &[u8]) -> Vec<usize> {
+    let mut offsets = Vec::new();
+    for (number, block) in log.chunks(BLOCK_BYTES).enumerate() {
+        let mut at = 0;
+        while let Some((length, _)) = block.get(at..).and_then(header) {
+            offsets.push(number * BLOCK_BYTES + at);
+            at += HEADER_BYTES + length;
+        }
+    }
+    offsets
+}
+
 /// Length and type in a record's header.
 fn header(bytes: &[u8]) -> Option<(usize, u8)> {
     let header = bytes.first_chunk::<HEADER_BYTES>()?;

@@ -11,6 +11,7 @@ use thiserror::Error;
 
 use super::super::database::Database;
 use super::super::error::StorageError;
+use super::super::fatal::store_failed;
 use super::super::keys::{self, Family};
 use super::super::options;
 use super::chunk::{CHECKSUM_BYTES, ChunkDamage, KeyAndRecord, Total, VerifiedChunk};
@@ -322,7 +323,13 @@ impl SnapshotInstaller {
             .inner
             .db
             .ingest_external_file_cf_opts(data, &options, files)
-            .map_err(StorageError::engine("ingesting table files"))?;
+            .map_err(StorageError::engine("ingesting table files"))
+            .inspect_err(|error| {
+                // Before the mark passes the record, which the next start has to take back.
+                if error.is_of_a_manifest_sync() {
+                    store_failed(error);
+                }
+            })?;
         // At once: nothing else would show that the manifest has lost these files.
         self.database.mark_manifest(&held);
         Ok(())

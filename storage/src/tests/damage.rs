@@ -12,6 +12,7 @@ use tempfile::TempDir;
 
 use super::support::*;
 use crate::snapshot::SnapshotInstaller;
+use crate::wal::offsets;
 use crate::{Damage, Database, OpenError, StoreHandle};
 
 const RECORDS: u32 = 40;
@@ -31,17 +32,6 @@ fn newest_log(copy: &TempDir) -> (std::path::PathBuf, Vec<u8>) {
     let path = files(copy.path(), "log").pop().unwrap();
     let bytes = fs::read(&path).unwrap();
     (path, bytes)
-}
-
-/// Offsets of the records in a log that is one block long.
-fn offsets(log: &[u8]) -> Vec<usize> {
-    let mut offsets = Vec::new();
-    let mut at = 0;
-    while at + 7 <= log.len() {
-        offsets.push(at);
-        at += 7 + usize::from(u16::from_le_bytes([log[at + 4], log[at + 5]]));
-    }
-    offsets
 }
 
 /// How many of the records are there, from the first on; panics on a hole.

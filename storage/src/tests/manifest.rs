@@ -65,3 +65,28 @@ fn a_manifest_that_has_lost_the_files_of_a_copy_in_use_refuses_to_open() {
         assert!(is_refused(copy.path()));
     }
 }
+
+#[test]
+fn an_ingestion_whose_sync_failed_is_taken_back() {
+    // The manifest has the record, and RocksDB has deleted the files.
+    let (fixture, before) = ingested();
+    fs::copy(manifest(fixture.directory.path()), manifest(before.path())).unwrap();
+    assert!(has_its_record(before.path()));
+}
+
+#[test]
+fn a_flush_whose_file_is_lost_during_a_copy_is_not_taken_back() {
+    let mut fixture = Fixture::with_replica(1);
+    fixture.put(1, KEY, record(1, b"v"));
+    SnapshotInstaller::begin(&fixture.database, build(&fixture).manifest, PARTITION, FRESH)
+        .unwrap();
+    let log = files(fixture.directory.path(), "log").remove(0);
+    fixture.flush();
+    let copy = fixture.crash();
+    // RocksDB deletes it in the background.
+    let _ = fs::remove_file(copy.path().join("db").join(log.file_name().unwrap()));
+    fs::remove_file(&files(copy.path(), "sst")[0]).unwrap();
+    let bytes = fs::read(manifest(copy.path())).unwrap();
+    assert!(is_refused(copy.path()));
+    assert_eq!(fs::read(manifest(copy.path())).unwrap(), bytes);
+}
