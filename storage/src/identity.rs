@@ -177,7 +177,7 @@ impl Directory {
     /// Makes the directory if need be, locks it and looks at its mark.
     pub(super) fn claim(path: &Path) -> Result<Self, OpenError> {
         let io = |what| move |source| OpenError::Io { what, path: path.to_owned(), source };
-        fs::create_dir_all(path).map_err(io("creating data directory"))?;
+        create_durably(path).map_err(io("creating data directory"))?;
         let lock = File::options()
             .create(true)
             .truncate(false)
@@ -270,6 +270,10 @@ fn begin(path: &Path) -> io::Result<()> {
         fs::remove_dir_all(path.join(STORE))?;
     }
     File::create(path.join(FORMAT_FILE_UNFINISHED))?;
+    // Whoever made the directory may not have synced its name.
+    if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+        sync_directory(parent)?;
+    }
     sync_directory(path)
 }
 
@@ -279,11 +283,15 @@ fn write_mark(path: &Path, level: Level) -> io::Result<()> {
     writeln!(file, "{FORMAT_TEXT}{level}")?;
     file.sync_all()?;
     fs::rename(&unfinished, path.join(FORMAT_FILE))?;
-    sync_directory(path)?;
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => sync_directory(parent),
-        _ => Ok(()),
-    }
+    sync_directory(path)
+}
+
+/// Makes a directory and those above it, each with a durable name.
+fn create_durably(path: &Path) -> io::Result<()> {
+    let is_missing = |it: &&Path| !it.as_os_str().is_empty() && !it.exists();
+    let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
+    fs::create_dir_all(path)?;
+    missing.iter().try_for_each(|made| sync_directory(&made.join("..")))
 }
 
 /// Makes the creation, renaming and removal of files in a directory durable.
