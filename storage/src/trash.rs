@@ -135,6 +135,10 @@ fn delete(file: &Path, go_on: &mut impl FnMut(Instant, u64) -> bool) -> io::Resu
     let opened = File::options().write(true).open(file)?;
     let found = opened.metadata()?;
     let mut bytes = if found.nlink() == 1 { found.len() } else { 0 };
+    if let Some(directory) = file.parent().filter(|_| bytes > PIECE_BYTES) {
+        // Back under its old name after a power cut, a shortened log file would look torn.
+        File::open(directory)?.sync_all()?;
+    }
     while bytes > PIECE_BYTES {
         let started = Instant::now();
         bytes -= PIECE_BYTES;

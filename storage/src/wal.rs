@@ -81,6 +81,8 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
         if let Some(offset) = damage_in(File::open(&file)?)? {
             return Err(WalError::Damage(WalDamage { file, offset }));
         }
+        // A killed process leaves its end unsynced, and the mark passes the file before it is gone for good.
+        File::open(&file)?.sync_data()?;
     }
     Ok(remove_empty(store)?)
 }
