@@ -1,18 +1,21 @@
-//! What a power cut does to files, and SIGKILL does not: bytes that were never synced are lost.
+//! What a power cut does to files, and SIGKILL does not: bytes and names that were never synced are lost.
 //!
-//! The [shim](crate::shim) notes with each file how long it was when its last sync began. Only what was appended is lost,
-//! and no names, so a missing sync of a directory goes unnoticed.
+//! The [shim](crate::shim) notes with each file how long it was when its last sync began. Only what was appended is lost.
+//! With each directory it notes where an image of it is: hard links to the files that it had at its last sync. A directory
+//! either stays as it is or goes back to its image, whatever the others do.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rand::Rng;
-use rustix::fs::{XattrFlags, fgetxattr, fsetxattr};
+use rustix::fs::{XattrFlags, fgetxattr, fsetxattr, getxattr, setxattr};
 use rustix::io::Errno;
 
 /// The extended attribute in which the shim notes it.
 const SYNCED: &str = "user.ringkv.synced";
+/// The one with the path of a directory's image, which is empty if none could be made.
+const NAMES: &str = "user.ringkv.names";
 /// What a disk writes as a whole.
 const SECTOR_BYTES: u64 = 512;
 
@@ -25,19 +28,63 @@ pub enum Loss {
     Sectors,
 }
 
-/// Does that to the files in a directory, whose process has been killed. Returns how many bytes were lost.
+/// Does that to the files in a directory, whose process has been killed, and loses names. Returns how many bytes were
+/// lost of the files that are left. New images are kept beside the directory.
 pub fn lose_unsynced(directory: &Path, loss: Loss, random: &mut impl Rng) -> anyhow::Result<u64> {
-    let mut lost = 0;
-    for entry in fs::read_dir(directory)? {
-        let path = entry?.path();
-        // RocksDB is not known to survive a torn record of its manifest.
-        let loss = if path.to_string_lossy().contains("/MANIFEST-") { Loss::Tail } else { loss };
-        lost += match path.is_dir() {
-            true => lose_unsynced(&path, loss, random)?,
-            false => lose_in(&File::options().write(true).open(path)?, loss, random)?,
-        };
+    let images = directory.with_extension("images");
+    fs::create_dir_all(&images)?;
+    let (mut lost, mut waiting) = (0, vec![directory.to_owned()]);
+    while let Some(path) = waiting.pop() {
+        if path.is_dir() {
+            lose_names(&path, &images, random)?;
+            waiting.extend(entries(&path)?);
+        } else {
+            lost += lose_in(&File::options().write(true).open(path)?, loss, random)?;
+        }
     }
     Ok(lost)
+}
+
+fn lose_names(directory: &Path, images: &Path, random: &mut impl Rng) -> anyhow::Result<()> {
+    let mut noted = [0_u8; 4096];
+    let image = match getxattr(directory, NAMES, &mut noted[..]) {
+        Ok(0) | Err(Errno::NOTSUP) => return Ok(()),
+        // It was never synced.
+        Err(Errno::NODATA) => {
+            let empty = tempfile::tempdir_in(images)?.keep();
+            setxattr(directory, NAMES, empty.as_os_str().as_encoded_bytes(), XattrFlags::empty())?;
+            empty
+        }
+        length => PathBuf::from(str::from_utf8(&noted[..length?])?),
+    };
+    if random.random() { mirror(&image, directory) } else { mirror(directory, &image) }
+}
+
+/// Gives a directory the names that another has. Directories that both have keep their contents.
+fn mirror(from: &Path, to: &Path) -> anyhow::Result<()> {
+    for path in entries(to)? {
+        if !path.is_dir() {
+            fs::remove_file(path)?;
+        } else if !from.join(path.strip_prefix(to)?).is_dir() {
+            fs::remove_dir_all(path)?;
+        }
+    }
+    for path in entries(from)? {
+        let twin = to.join(path.strip_prefix(from)?);
+        match path.is_dir() {
+            true => fs::create_dir_all(twin)?,
+            false => fs::hard_link(path, twin)?,
+        }
+    }
+    Ok(())
+}
+
+/// In order, so that a seed loses the same again.
+fn entries(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let paths = fs::read_dir(directory)?.map(|entry| Ok(entry?.path()));
+    let mut paths = paths.collect::<anyhow::Result<Vec<_>>>()?;
+    paths.sort();
+    Ok(paths)
 }
 
 fn lose_in(file: &File, loss: Loss, random: &mut impl Rng) -> anyhow::Result<u64> {
@@ -70,4 +117,41 @@ fn lose_in(file: &File, loss: Loss, random: &mut impl Rng) -> anyhow::Result<u64
     // What is left is on the disk.
     fsetxattr(file, SYNCED, &file.metadata()?.len().to_ne_bytes(), XattrFlags::empty())?;
     Ok(lost)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::process::Command;
+
+    use rand::SeedableRng;
+    use rand::rngs::SmallRng;
+
+    use super::*;
+    use crate::shim::Shim;
+
+    #[test]
+    fn names_are_as_they_were_at_the_last_sync_of_their_directory_or_as_they_are()
+    -> anyhow::Result<()> {
+        let script = "printf 1 >a; printf 2 >b; sync a b .; printf 3 >c; printf 4 >d; sync c d; mv c a; rm b";
+        let (shim, mut random) = (Shim::build()?, SmallRng::seed_from_u64(1));
+        let mut seen = BTreeSet::new();
+        for _ in 0..10 {
+            let home = tempfile::tempdir()?;
+            let data = home.path().join("data");
+            fs::create_dir(&data)?;
+            let mut shell = Command::new("sh");
+            shell.args(["-ec", script]).current_dir(&data).envs(shim.environment("sh")?);
+            assert!(shell.status()?.success());
+            let mut cut = || -> anyhow::Result<String> {
+                lose_unsynced(&data, Loss::Tail, &mut random)?;
+                entries(&data)?.iter().map(|path| Ok(fs::read_to_string(path)?)).collect()
+            };
+            let left = cut()?;
+            assert_eq!(cut()?, left, "what one power cut leaves is durable");
+            seen.insert(left);
+        }
+        assert_eq!(Vec::from_iter(seen), ["12", "34"]);
+        Ok(())
+    }
 }

@@ -1,4 +1,4 @@
-//! A disk whose syncs can be counted and held: a small C library, compiled here and loaded into the
+//! A disk that can hang, be slow and fail: a small C library, compiled here and loaded into the
 //! nodes in front of libc.
 //!
 //! A killed process does not show a missing sync, as what it wrote survives in the page cache. A sync
@@ -10,12 +10,20 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use tempfile::TempDir;
 
 const SOURCE: &str = include_str!("shim/sync.c");
-const CONTROL_BYTES: u64 = 32;
+const CONTROL_BYTES: u64 = 8192;
+/// Places in the control file, whose layout is in the library's source.
+const HOLD_AT: u64 = 0;
+const DELAY_AT: u64 = 32;
+const CALLS_AT: u64 = 36;
+const PASSING_AT: u64 = 40;
+const FAULT_AT: u64 = 48;
+const DIRECTORY_AT: u64 = 52;
 const CONTROL_VARIABLE: &str = "RINGKV_SYNC_CONTROL";
 
 /// The compiled library with the control files of the nodes that load it. Cheap to clone.
@@ -40,6 +48,28 @@ impl Syncs {
     pub fn durable(&self) -> u64 {
         self.fdatasyncs + self.fsyncs
     }
+}
+
+/// A kind of calls to the disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Calls {
+    /// Reads of files.
+    Reads = 1,
+    /// Writes to files.
+    Writes = 2,
+    /// Syncs of files and directories.
+    Syncs = 4,
+}
+
+/// What happens at a chosen call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// It fails with EIO.
+    FailOnce(Calls),
+    /// So do all later ones.
+    FailFromThenOn(Calls),
+    /// The process is killed before a sync.
+    Kill,
 }
 
 impl Shim {
@@ -74,17 +104,50 @@ impl Shim {
 
     /// Holds the syncs of a process from now on, or lets them go.
     pub fn hold(&self, name: &str, is_held: bool) -> anyhow::Result<()> {
-        self.set(name, u32::from(is_held))
+        self.set(name, HOLD_AT, &u32::from(is_held).to_ne_bytes())
     }
 
     /// Lets the syncs of a process fail from now on, as a disk does that is broken.
     pub fn fail(&self, name: &str) -> anyhow::Result<()> {
-        self.set(name, 2)
+        self.set(name, HOLD_AT, &2_u32.to_ne_bytes())
     }
 
-    fn set(&self, name: &str, order: u32) -> anyhow::Result<()> {
+    /// Lets each sync of a process take so much longer from now on.
+    pub fn delay(&self, name: &str, delay: Duration) -> anyhow::Result<()> {
+        self.set(name, DELAY_AT, &u32::try_from(delay.as_millis())?.to_ne_bytes())
+    }
+
+    /// Has a fault strike after so many calls for what is in a directory. The count goes on over restarts.
+    pub fn arm(
+        &self,
+        name: &str,
+        directory: &Path,
+        fault: Fault,
+        after: u32,
+    ) -> anyhow::Result<()> {
+        let (fault, calls) = match fault {
+            Fault::FailOnce(calls) => (0_u32, calls),
+            Fault::FailFromThenOn(calls) => (1, calls),
+            Fault::Kill => (2, Calls::Syncs),
+        };
+        let directory = format!("{}\0", directory.canonicalize()?.display());
+        self.set(name, DIRECTORY_AT, directory.as_bytes())?;
+        self.set(name, FAULT_AT, &fault.to_ne_bytes())?;
+        self.set(name, PASSING_AT, &i64::from(after).to_ne_bytes())?;
+        self.set(name, CALLS_AT, &(calls as u32).to_ne_bytes())
+    }
+
+    /// Ends the fault of [`Shim::arm`]; returns whether it has struck.
+    pub fn disarm(&self, name: &str) -> anyhow::Result<bool> {
+        self.set(name, CALLS_AT, &0_u32.to_ne_bytes())?;
+        let mut passing = [0; 8];
+        File::open(self.control_path(name))?.read_exact_at(&mut passing, PASSING_AT)?;
+        Ok(i64::from_ne_bytes(passing) < 0)
+    }
+
+    fn set(&self, name: &str, offset: u64, bytes: &[u8]) -> anyhow::Result<()> {
         let file = File::options().write(true).open(self.control_path(name))?;
-        file.write_all_at(&order.to_ne_bytes(), 0)?;
+        file.write_all_at(bytes, offset)?;
         Ok(())
     }
 
@@ -115,7 +178,6 @@ impl Shim {
 mod tests {
     use super::*;
     use crate::wait::wait_for;
-    use std::time::Duration;
 
     /// A program that syncs a file once, through libc.
     fn syncing_program(shim: &Shim, name: &str) -> anyhow::Result<std::process::Child> {

@@ -1,6 +1,6 @@
 /*
- * Stands between a program and the calls that make data durable: counts them, and holds them while
- * told to. It notes with each file how much of it is durable, for power_cut.rs.
+ * Stands between a program and its disk. It counts, holds and delays syncs, lets reads, writes and
+ * syncs fail, and notes which bytes and names are durable, for power_cut.rs.
  * The control file is mapped into the program and read and written by the test.
  *
  * Layout of the control file, all numbers in the machine's byte order:
@@ -9,14 +9,25 @@
  *   8  u64  fdatasync calls made
  *  16  u64  fsync calls made
  *  24  u64  sync_file_range calls made
+ *  32  u32  milliseconds by which each sync is delayed
+ *  36  u32  the kinds of calls that a fault waits for, see enum call
+ *  40  i64  how many of them pass before it strikes; negative once it has
+ *  48  u32  what it does, see enum fault
+ *  52       the directory whose files it strikes, ended by a zero
  */
 #define _GNU_SOURCE
+#undef _FORTIFY_SOURCE
+#include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <pthread.h>
+#include <signal.h>
 #include <stdatomic.h>
 #include <stdint.h>
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
@@ -24,15 +35,26 @@
 #include <time.h>
 #include <unistd.h>
 
+enum call { READ = 1, WRITE = 2, SYNC = 4 };
+enum fault { FAIL_ONCE, FAIL_FROM_THEN_ON, KILL };
+
 struct control {
     _Atomic uint32_t hold;
     _Atomic uint32_t held;
     _Atomic uint64_t fdatasyncs;
     _Atomic uint64_t fsyncs;
     _Atomic uint64_t ranges;
+    _Atomic uint32_t delay_ms;
+    _Atomic uint32_t calls;
+    _Atomic int64_t passing;
+    _Atomic uint32_t fault;
+    char directory[PATH_MAX];
 };
 
 static struct control *control;
+static const char *control_path;
+/* Held while the names in a directory are noted, so that a file that is renamed has one of them. */
+static pthread_mutex_t naming = PTHREAD_MUTEX_INITIALIZER;
 
 __attribute__((constructor)) static void map_control(void) {
     const char *path = getenv("RINGKV_SYNC_CONTROL");
@@ -50,6 +72,7 @@ __attribute__((constructor)) static void map_control(void) {
         (void)ignored;
         _exit(97);
     }
+    control_path = path;
     control = mapped;
 }
 
@@ -68,13 +91,83 @@ static int failed(void) {
     return -1;
 }
 
+/* Returns whether the call is to fail. */
+static int is_struck(enum call call, int file) {
+    if (control == NULL || !(atomic_load(&control->calls) & call)) return 0;
+    char link[32], path[PATH_MAX] = {0};
+    snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+    if (readlink(link, path, sizeof path - 1) < 0) return 0;
+    if (strncmp(path, control->directory, strlen(control->directory)) != 0) return 0;
+    int64_t passing = atomic_fetch_sub(&control->passing, 1);
+    if (passing > 0) return 0;
+    if (control->fault == KILL) kill(getpid(), SIGKILL);
+    return passing == 0 || control->fault != FAIL_ONCE;
+}
+
+static int is_no_dot(const struct dirent *entry) {
+    return strcmp(entry->d_name, ".") != 0 && strcmp(entry->d_name, "..") != 0;
+}
+
+/* Fills an image with links to the files of a directory, and with its directories, empty. */
+static int fill_image(const char *path, int directory) {
+    struct dirent **entries = NULL;
+    int image = open(path, O_RDONLY | O_CLOEXEC);
+    int count = scandirat(directory, ".", &entries, is_no_dot, NULL);
+    int is_whole = image >= 0 && count >= 0;
+    for (int at = 0; at < count; at++) {
+        const char *name = entries[at]->d_name;
+        int result = entries[at]->d_type == DT_DIR ? mkdirat(image, name, 0700)
+                                                   : linkat(directory, name, image, name, 0);
+        if (result != 0 && errno != ENOENT) is_whole = 0;
+        free(entries[at]);
+    }
+    free(entries);
+    close(image);
+    return is_whole;
+}
+
+static void remove_image(const char *path) {
+    DIR *image = opendir(path);
+    if (image == NULL) return;
+    for (struct dirent *entry; (entry = readdir(image)) != NULL;) {
+        int flags = entry->d_type == DT_DIR ? AT_REMOVEDIR : 0;
+        if (is_no_dot(entry)) unlinkat(dirfd(image), entry->d_name, flags);
+    }
+    closedir(image);
+    rmdir(path);
+}
+
+/* Notes with a directory where an image of it is; an empty path if none can be made. */
+static void note_names(int directory) {
+    static const char name[] = "user.ringkv.names";
+    char old[PATH_MAX] = {0}, new[PATH_MAX];
+    snprintf(new, sizeof new, "%s.XXXXXX", control_path);
+    pthread_mutex_lock(&naming);
+    fgetxattr(directory, name, old, sizeof old - 1);
+    int is_whole = mkdtemp(new) != NULL && fill_image(new, directory);
+    if (fsetxattr(directory, name, new, is_whole ? strlen(new) : 0, 0) != 0) is_whole = 0;
+    pthread_mutex_unlock(&naming);
+    if (!is_whole) remove_image(new);
+    remove_image(old);
+}
+
+int rename(const char *from, const char *to) {
+    pthread_mutex_lock(&naming);
+    int result = renameat(AT_FDCWD, from, AT_FDCWD, to);
+    pthread_mutex_unlock(&naming);
+    return result;
+}
+
 static int sync_and_note(long call, int file) {
     static const char name[] = "user.ringkv.synced";
     static pthread_mutex_t noting = PTHREAD_MUTEX_INITIALIZER;
     struct stat before;
-    int is_file = fstat(file, &before) == 0 && S_ISREG(before.st_mode);
+    if (is_struck(SYNC, file)) return failed();
+    if (fstat(file, &before) != 0) return -1;
+    if (control != NULL && control->delay_ms > 0) usleep(control->delay_ms * 1000);
     int result = (int)syscall(call, file);
-    if (result != 0 || !is_file) return result;
+    if (result == 0 && control != NULL && S_ISDIR(before.st_mode)) note_names(file);
+    if (result != 0 || !S_ISREG(before.st_mode)) return result;
     /* Of two syncs of one file, the later one may end first. */
     uint64_t noted = 0, length = (uint64_t)before.st_size;
     pthread_mutex_lock(&noting);
@@ -106,4 +199,40 @@ int sync_file_range(int file, off64_t offset, off64_t bytes, unsigned int flags)
         if (wait_while_held()) return failed();
     }
     return (int)syscall(SYS_sync_file_range, file, offset, bytes, flags);
+}
+
+ssize_t read(int file, void *to, size_t bytes) {
+    return is_struck(READ, file) ? failed() : syscall(SYS_read, file, to, bytes);
+}
+
+ssize_t pread64(int file, void *to, size_t bytes, off64_t offset) {
+    return is_struck(READ, file) ? failed() : syscall(SYS_pread64, file, to, bytes, offset);
+}
+
+ssize_t pread(int file, void *to, size_t bytes, off_t offset) {
+    return pread64(file, to, bytes, offset);
+}
+
+/* RocksDB reads its logs with this, and libc does not call the read above. */
+size_t(fread_unlocked)(void *to, size_t size, size_t count, FILE *stream) {
+    if (!is_struck(READ, fileno(stream))) return fread(to, size, count, stream);
+    errno = EIO;
+    return 0;
+}
+
+/* Of a write that fails, one half arrives. */
+ssize_t write(int file, const void *from, size_t bytes) {
+    int fails = is_struck(WRITE, file);
+    ssize_t written = syscall(SYS_write, file, from, fails ? bytes / 2 : bytes);
+    return fails ? failed() : written;
+}
+
+ssize_t pwrite64(int file, const void *from, size_t bytes, off64_t offset) {
+    int fails = is_struck(WRITE, file);
+    ssize_t written = syscall(SYS_pwrite64, file, from, fails ? bytes / 2 : bytes, offset);
+    return fails ? failed() : written;
+}
+
+ssize_t pwrite(int file, const void *from, size_t bytes, off_t offset) {
+    return pwrite64(file, from, bytes, offset);
 }
