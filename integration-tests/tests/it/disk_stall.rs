@@ -1,4 +1,4 @@
-//! Disks whose syncs hang, and how often they are asked.
+//! Disks whose syncs hang or are slow, and how often they are asked.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,9 +9,10 @@ use integration_tests::caller::Caller;
 use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::history::{Call, Outcome};
 use integration_tests::ledger::Ledger;
+use integration_tests::load::{Load, LoadOptions};
 use integration_tests::measure::{Times, key_in};
 use integration_tests::shim::{Shim, Syncs};
-use integration_tests::wait::hold;
+use integration_tests::wait::{hold, wait_for};
 use placement::PartitionId;
 use tokio::task::JoinSet;
 
@@ -133,6 +134,39 @@ async fn one_disk_that_hangs_holds_up_no_write_for_long() -> anyhow::Result<()> 
     for node in 0..cluster.nodes().len() {
         ledger.check_through(&cluster.addresses(), node).await?;
     }
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_go_on_whether_one_disk_is_slow_or_all_are() -> anyhow::Result<()> {
+    let shim = Shim::build()?;
+    let cluster = start(&shim).await?;
+    let ledger = Arc::new(Ledger::default());
+    // The one is slow enough to give its leaderships away. With all as slow as that, no election would end in time.
+    for (prefix, slow, delay_ms) in [("one", 1, 500), ("all", 3, 100)] {
+        for node in &cluster.nodes()[..slow] {
+            shim.delay(&node.name, Duration::from_millis(delay_ms))?;
+        }
+        let before = ledger.totals().acknowledged;
+        let (pace, timeout) = (Duration::from_millis(100), Duration::from_secs(10));
+        let options = LoadOptions { prefix, pace, timeout, ..LoadOptions::default() };
+        let load = Load::start(&cluster.addresses(), &options, &ledger);
+        wait_for("writes, and a word about the disk", LIVENESS_DEADLINE, async || {
+            let is_told = cluster.node(0).log().contains("disk is slow");
+            let totals = ledger.totals();
+            match is_told && totals.acknowledged >= before + 48 {
+                true => Ok(()),
+                false => Err(format!("{totals:?}, told: {is_told}")),
+            }
+        })
+        .await?;
+        let longest = load.stop().await?;
+        println!("slow disks: {prefix}; {:?}, the longest took {longest:?}", ledger.totals());
+    }
+    for node in cluster.nodes() {
+        shim.delay(&node.name, Duration::ZERO)?;
+    }
+    ledger.check_everywhere(&cluster).await?;
     cluster.finish()
 }
 

@@ -1,0 +1,171 @@
+//! Disks whose reads or writes fail with EIO, and work again later.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use integration_tests::caller::Caller;
+use integration_tests::cluster::{Cluster, ClusterOptions, Node, READY_DEADLINE};
+use integration_tests::history::{Call, Outcome};
+use integration_tests::ledger::Ledger;
+use integration_tests::plans::{PLAN_DEADLINE, kvctl_ok, wait_check};
+use integration_tests::shim::{Calls, Fault, Shim};
+use integration_tests::wait::wait_for;
+use storage::EXIT_STORE_FAILED;
+
+const KEYS: u64 = 40;
+const VICTIM: usize = 1;
+/// The system's words for EIO.
+const EIO: &str = "Input/output error";
+/// Exit code of a node whose data directory cannot be read or written.
+const EXIT_UNAVAILABLE: i32 = 16;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_writes_fail_ends_and_starts_again_once_its_disk_works() -> anyhow::Result<()>
+{
+    let (shim, cluster, ledger) = start().await?;
+    let node = cluster.node(VICTIM);
+    shim.arm(&node.name, &node.data_dir, Fault::FailFromThenOn(Calls::Writes), 5)?;
+    write(&cluster, "during", &ledger).await?;
+    ends_with(node, EXIT_STORE_FAILED).await?;
+    node.start()?;
+    ends_with(node, EXIT_UNAVAILABLE).await?;
+    ledger.check_everywhere(&cluster).await?;
+    shim.disarm(&node.name)?;
+    cluster.restart(VICTIM).await?;
+    all_is_well(cluster, &ledger).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_whose_reads_fail_gives_no_wrong_answer_and_recovers_with_its_disk()
+-> anyhow::Result<()> {
+    let (shim, cluster, ledger) = start().await?;
+    let node = cluster.node(VICTIM);
+    // Started once more, a node has in files what was in memory.
+    node.terminate(READY_DEADLINE).await?;
+    cluster.restart(VICTIM).await?;
+    let (once, lasting) = (Fault::FailOnce(Calls::Reads), Fault::FailFromThenOn(Calls::Reads));
+    for (fault, reader) in [(once, Reader::Scan), (once, Reader::Condition), (lasting, Reader::Get)]
+    {
+        wait_leading(&cluster).await?;
+        let said_before = node.log().len();
+        shim.arm(&node.name, &node.data_dir.join("db"), fault, 0)?;
+        match reader {
+            Reader::Get => ledger.check_through(&cluster.addresses(), 0).await?,
+            Reader::Scan => listed(&cluster).await?,
+            Reader::Condition => none_is_created(&cluster).await?,
+        }
+        ensure!(shim.disarm(&node.name)?, "no read failed, so nothing was shown");
+        write(&cluster, &format!("{reader:?}"), &ledger).await?;
+        wait_recovered(&cluster).await?;
+        let log = node.log();
+        let told = log[said_before..].lines().find(|line| line.contains(EIO));
+        println!("{fault:?}, {reader:?}: {}", told.unwrap_or("the read was tried again"));
+    }
+    ensure!(node.log().contains(EIO), "it did not say what was wrong");
+    all_is_well(cluster, &ledger).await
+}
+
+/// What meets the error first.
+#[derive(Clone, Copy, Debug)]
+enum Reader {
+    Get,
+    Scan,
+    Condition,
+}
+
+/// The victim takes its data anew, or ends if a compaction has met the error and is started again.
+async fn wait_recovered(cluster: &Cluster) -> anyhow::Result<()> {
+    let node = cluster.node(VICTIM);
+    wait_for("the end of the alarms", PLAN_DEADLINE, async || match cluster.info(VICTIM).await {
+        Ok(info) if info.alarms.is_empty() => Ok(()),
+        Err(_) if node.check_running().is_err() => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await?;
+    if node.check_running().is_err() {
+        ends_with(node, EXIT_STORE_FAILED).await?;
+        cluster.restart(VICTIM).await?;
+    }
+    Ok(())
+}
+
+/// Waits until the victim answers for one of the keys.
+async fn wait_leading(cluster: &Cluster) -> anyhow::Result<()> {
+    wait_check(cluster, PLAN_DEADLINE).await?;
+    wait_for("a leadership", READY_DEADLINE, async || {
+        for number in 0..KEYS {
+            let leader = cluster.leader_of(0, key("before", number).as_bytes()).await;
+            if leader.is_ok_and(|leader| leader == VICTIM) {
+                return Ok(());
+            }
+        }
+        Err("others lead".to_owned())
+    })
+    .await
+}
+
+async fn start() -> anyhow::Result<(Shim, Cluster, Arc<Ledger>)> {
+    let shim = Shim::build()?;
+    let options = ClusterOptions {
+        partitions: 8,
+        // Blocks in memory would hide the disk.
+        arguments: vec!["--block-cache-bytes=1KiB".to_owned()],
+        preload: Some(shim.clone()),
+        ..ClusterOptions::default()
+    };
+    let (cluster, ledger) = (Cluster::start(options).await?, Arc::new(Ledger::default()));
+    write(&cluster, "before", &ledger).await?;
+    Ok((shim, cluster, ledger))
+}
+
+/// Long, so that the keys take several blocks of a table file.
+fn key(stem: &str, number: u64) -> String {
+    format!("{stem}-{number:02}-{}", "k".repeat(2000))
+}
+
+async fn write(cluster: &Cluster, stem: &str, ledger: &Ledger) -> anyhow::Result<()> {
+    let mut caller = Caller::new(&cluster.addresses());
+    for number in 0..KEYS {
+        let version = caller.put_surely(key(stem, number).as_bytes(), number).await?;
+        ledger.note(key(stem, number), number, Outcome::Written(version))?;
+    }
+    Ok(())
+}
+
+async fn listed(cluster: &Cluster) -> anyhow::Result<()> {
+    let listed = kvctl_ok(cluster, &["scan", "before-"]).await?.lines().count();
+    ensure!(listed as u64 == KEYS, "{listed} of {KEYS} keys are listed");
+    Ok(())
+}
+
+/// A replica that took an error for the absence of a key would apply these writes.
+async fn none_is_created(cluster: &Cluster) -> anyhow::Result<()> {
+    let mut caller = Caller::new(&cluster.addresses());
+    for number in 0..KEYS {
+        let (key, call) = (key("before", number), Call::Create(KEYS));
+        let told = caller.call(0, key.as_bytes(), call, Duration::from_secs(2)).await?;
+        ensure!(!matches!(told.outcome, Outcome::Written(_)), "key {number}: {told:?}");
+    }
+    Ok(())
+}
+
+async fn ends_with(node: &Node, code: i32) -> anyhow::Result<()> {
+    let ended = node.ended(READY_DEADLINE).await?;
+    let log = node.log();
+    let last = log.lines().last().context("it said nothing")?;
+    println!("{last}");
+    ensure!(ended.code() == Some(code) && last.contains(EIO), "{ended}: {last}");
+    Ok(())
+}
+
+async fn all_is_well(cluster: Cluster, ledger: &Ledger) -> anyhow::Result<()> {
+    wait_check(&cluster, PLAN_DEADLINE).await?;
+    ledger.check_everywhere(&cluster).await?;
+    let compared = kvctl_ok(&cluster, &["scrub"]).await?;
+    ensure!(compared.contains("all copies are identical"), "{compared}");
+    for node in cluster.nodes() {
+        ensure!(!node.log().contains("differs in"), "{} raised a false alarm", node.name);
+    }
+    cluster.finish()
+}

@@ -1,0 +1,182 @@
+//! Faults at chosen calls to the disk: the power fails before the N-th sync, or the N-th read, write or sync fails.
+//!
+//! The stories try a sample of N, and all of them with `RINGKV_EVERY_CALL=1`.
+
+mod store;
+
+use std::fs;
+use std::process::Command;
+
+use anyhow::{Context, ensure};
+use integration_tests::caller::Caller;
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
+use integration_tests::history::Outcome;
+use integration_tests::ledger::Ledger;
+use integration_tests::linearizability::seed_from_environment;
+use integration_tests::plans::kvctl_ok;
+use integration_tests::power_cut::{Loss, lose_unsynced};
+use integration_tests::shim::{Calls, Fault, Shim};
+use integration_tests::wait::wait_for;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+/// Set in a process that is to work on a store, to the directory that holds it.
+const HOME_VARIABLE: &str = "RINGKV_STORE_HOME";
+/// What the shim calls that process.
+const NAME: &str = "store";
+
+#[test]
+fn a_store_keeps_its_promises_at_whichever_sync_the_power_fails() -> anyhow::Result<()> {
+    check_store(&[Fault::Kill], 12)
+}
+
+#[test]
+fn a_store_keeps_its_promises_whichever_call_fails() -> anyhow::Result<()> {
+    check_store(&[Calls::Reads, Calls::Writes, Calls::Syncs].map(Fault::FailOnce), 50)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_starts_and_takes_a_copy_may_lose_power_at_any_sync() -> anyhow::Result<()> {
+    const VICTIM: usize = 2;
+    let mut random = SmallRng::seed_from_u64(seed_from_environment()?);
+    let shim = Shim::build()?;
+    let arguments =
+        ["--log-truncate-bytes=4KiB", "--log-retain-bytes-max=8KiB"].map(str::to_owned).into();
+    let options = ClusterOptions {
+        partitions: 1,
+        arguments,
+        preload: Some(shim.clone()),
+        ..ClusterOptions::default()
+    };
+    let cluster = Cluster::start(options).await?;
+    let (node, ledger) = (cluster.node(VICTIM), Ledger::default());
+    let mut caller = Caller::new(&cluster.addresses()[..VICTIM]);
+    for after in points(16, &mut random) {
+        node.kill()?;
+        // More than the others keep of their logs.
+        for number in 0..40 {
+            let key = format!("{after}-{number}-{}", "k".repeat(1000));
+            let version = caller.put_surely(key.as_bytes(), number).await?;
+            ledger.note(key, number, Outcome::Written(version))?;
+        }
+        shim.arm(&node.name, &node.data_dir, Fault::Kill, after)?;
+        node.start()?;
+        wait_level_or_dead(&cluster, VICTIM).await?;
+        let metrics = cluster.ask(VICTIM, "/metrics").await;
+        let has_struck = shim.disarm(&node.name)?;
+        node.kill()?;
+        let loss = if random.random() { Loss::Tail } else { Loss::Sectors };
+        lose_unsynced(&node.data_dir, loss, &mut random)?;
+        cluster.restart(VICTIM).await.with_context(|| format!("{loss:?} after {after} syncs"))?;
+        wait_level_or_dead(&cluster, VICTIM).await?;
+        node.check_running()?;
+        let compared = kvctl_ok(&cluster, &["scrub"]).await?;
+        ensure!(compared.contains("identical"), "{loss:?} after {after} syncs: {compared}");
+        if !has_struck {
+            let metrics = String::from_utf8(metrics?)?;
+            let received = |line: &str| {
+                line.starts_with("ringkv_snapshot_received_bytes_total") && !line.ends_with(" 0")
+            };
+            ensure!(metrics.lines().any(received), "it took no copy, so nothing was shown");
+            println!("it takes at most {after} syncs");
+            break;
+        }
+    }
+    ledger.check_through(&cluster.addresses(), VICTIM).await?;
+    cluster.finish()
+}
+
+/// Waits until a node has applied as much as the first one, or has ended.
+async fn wait_level_or_dead(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
+    let applied = async |node| {
+        let info = cluster.info(node).await.map_err(|error| format!("{error:#}"))?;
+        Ok::<_, String>(info.replicas.unwrap_or_default().first().map(|it| it.applied_index))
+    };
+    wait_for("the node to catch up", READY_DEADLINE, async || {
+        if cluster.node(node).check_running().is_err() {
+            return Ok(());
+        }
+        let (own, other) = (applied(node).await?, applied(0).await?);
+        if own >= other { Ok(()) } else { Err(format!("{own:?} of {other:?}")) }
+    })
+    .await
+}
+
+/// The numbers of calls after which a fault is tried: all, or one in so many.
+fn points(one_in: u32, random: &mut SmallRng) -> impl Iterator<Item = u32> + use<> {
+    let step = if std::env::var_os("RINGKV_EVERY_CALL").is_some() { 1 } else { one_in };
+    (random.random_range(0..step)..).step_by(step as usize)
+}
+
+/// The shim can only be loaded into a new process, so the story starts itself again to do the store's part.
+fn check_store(faults: &[Fault], one_in: u32) -> anyhow::Result<()> {
+    if let Some(home) = std::env::var_os(HOME_VARIABLE) {
+        store::run(home.as_ref());
+    }
+    let mut random = SmallRng::seed_from_u64(seed_from_environment()?);
+    let shim = Shim::build()?;
+    let mut failures = Vec::new();
+    for &fault in faults {
+        for after in points(one_in, &mut random) {
+            match strike(&shim, fault, after, &mut random) {
+                Ok(true) => {}
+                Ok(false) => {
+                    ensure!(after >= one_in, "{fault:?} hardly strikes, so nothing was shown");
+                    println!("{fault:?}: there are at most {after} calls");
+                    break;
+                }
+                Err(error) => failures.push(format!("{fault:?} after {after} calls: {error:#}")),
+            }
+            ensure!(failures.len() < 100, "{}", failures.join("\n"));
+        }
+    }
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}
+
+/// A new store is used by two processes in turn until the fault strikes, and by another one after that. Returns whether
+/// it struck.
+fn strike(shim: &Shim, fault: Fault, after: u32, random: &mut SmallRng) -> anyhow::Result<bool> {
+    let home = tempfile::Builder::new().prefix("ringkv-store-").tempdir()?;
+    let disk = home.path().join(store::DISK);
+    fs::create_dir(&disk)?;
+    let mut process = Command::new(std::env::current_exe()?);
+    process
+        .args([
+            "--exact",
+            "--nocapture",
+            std::thread::current().name().context("a story has a name")?,
+        ])
+        .env(HOME_VARIABLE, home.path())
+        .envs(shim.environment(NAME)?);
+    shim.arm(NAME, &disk, fault, after)?;
+    let mut ended = process.output()?;
+    if ended.status.success() {
+        ended = process.output()?;
+    }
+    let has_struck = shim.disarm(NAME)?;
+    let said = String::from_utf8_lossy(&ended.stderr);
+    let is_expected = match fault {
+        Fault::Kill => ended.status.code().is_none(),
+        Fault::FailOnce(_) | Fault::FailFromThenOn(_) => {
+            ended.status.code() == Some(storage::EXIT_STORE_FAILED)
+                && said.contains("Input/output error")
+                && !said.contains("damaged")
+                && !said.contains("room")
+        }
+    };
+    ensure!(
+        ended.status.success() || has_struck && is_expected,
+        "{}: {}",
+        ended.status,
+        said.trim()
+    );
+    if fault == Fault::Kill {
+        let loss = if random.random_ratio(1, 4) { Loss::Tail } else { Loss::Sectors };
+        lose_unsynced(&disk, loss, random)?;
+    }
+    let ended = process.output()?;
+    let said = String::from_utf8_lossy(&ended.stderr);
+    ensure!(ended.status.success(), "at the next start, {}: {}", ended.status, said.trim());
+    Ok(has_struck)
+}

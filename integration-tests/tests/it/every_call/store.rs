@@ -1,0 +1,166 @@
+//! What a node does with its store, in a fraction of a second: it opens it, writes and flushes, takes a copy in place of
+//! its data, and is killed. It notes its promises on another disk, and panics if it finds one broken.
+
+use std::fs;
+use std::ops::ControlFlow;
+use std::path::Path;
+
+use bytes::Bytes;
+use kvcore::configuration::{Configuration, Member};
+use kvcore::partition::{PartitionState, Record};
+use kvcore::snapshot::SnapshotManifest;
+use kvcore::storage::{Comparison, Progress, ReplicaRecord, Store, WriteBatch, WriteOp};
+use kvcore::{Generation, GroupId, LogIndex, LogPosition, ReplicaId, Term, Version};
+use placement::PartitionId;
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
+use storage::snapshot::SnapshotInstaller;
+use storage::{Database, EXIT_STORE_FAILED, StorageSettings, StoreHandle};
+
+/// The directory on the faulty disk. The store makes its own further down.
+pub const DISK: &str = "disk";
+/// Identity, generation and number of records at the last sync.
+const PROMISED: &str = "promised";
+const PARTITION: PartitionId = PartitionId::new(0);
+
+/// Does all that, and ends the process.
+pub fn run(home: &Path) -> ! {
+    let Err(error) = work(home) else { storage::exit(0) };
+    eprintln!("{error:#}");
+    storage::exit(EXIT_STORE_FAILED)
+}
+
+fn work(home: &Path) -> anyhow::Result<()> {
+    let settings = StorageSettings {
+        wal_bytes_max: 32 << 10,
+        snapshot_chunk_bytes: 16 << 10,
+        install_file_bytes: 16 << 10,
+        ..StorageSettings::default()
+    };
+    let (database, boot, identity) =
+        Database::open(&home.join(DISK).join("ringkv/data"), settings)?;
+    let (generation, generation_max, records) = match boot.replicas.first() {
+        Some(it) => (it.record.generation, it.generation_max, it.progress.applied.index.get()),
+        None => (Generation(1), Generation(1), 0),
+    };
+    // It is never closed, as by a process that is killed.
+    std::mem::forget(database.clone());
+    let mut replica = Replica { home, database, generation, records };
+    replica.check()?;
+    replica.promise()?;
+    for copy in boot.partial_copies {
+        replica.install(copy.manifest, copy.generation)?;
+    }
+    for _ in 0..3 {
+        replica.add(2)?;
+        replica.database.sync()?;
+        replica.promise()?;
+    }
+    let (group, snapshots) = (GroupId::of_partition(PARTITION), replica.database.snapshots());
+    let built = snapshots.build(group, identity.node, &mut |_| ControlFlow::Continue(()))?;
+    replica
+        .install(built.manifest, Generation(generation_max.max(replica.generation).get() + 1))?;
+    replica.add(2)?;
+    replica.check()
+}
+
+struct Replica<'a> {
+    home: &'a Path,
+    database: Database,
+    generation: Generation,
+    records: u64,
+}
+
+impl Replica<'_> {
+    fn add(&mut self, records: u64) -> anyhow::Result<()> {
+        for _ in 0..records {
+            let (key, record) = row(self.records);
+            self.records += 1;
+            let generation = self.generation;
+            self.write(vec![WriteOp::PutRecord { partition: PARTITION, generation, key, record }])?;
+        }
+        Ok(())
+    }
+
+    fn install(
+        &mut self,
+        manifest: SnapshotManifest,
+        generation: Generation,
+    ) -> anyhow::Result<()> {
+        let (id, chunks) = (manifest.id, manifest.chunks);
+        let mut installer =
+            SnapshotInstaller::begin(&self.database, manifest, PARTITION, generation)?;
+        for number in installer.resume_point()..chunks {
+            installer.add_chunk(number, &self.database.snapshots().chunk(id, number)?)?;
+        }
+        installer.finish()?;
+        let old = std::mem::replace(&mut self.generation, generation);
+        self.write(Vec::new())?;
+        self.database.sync()?;
+        self.promise()?;
+        Ok(self.database.delete_generation(PARTITION, old)?)
+    }
+
+    /// Writes a batch, with the replica's state.
+    fn write(&self, mut ops: Vec<WriteOp>) -> anyhow::Result<()> {
+        let (group, replica, term) = (GroupId::of_partition(PARTITION), ReplicaId(1), Term(1));
+        let applied = LogPosition { index: LogIndex(self.records), term };
+        let member = Member { replica, node: self.database.identity().node };
+        let record = ReplicaRecord {
+            replica,
+            rank: 0,
+            generation: self.generation,
+            truncated: applied,
+            terms: Vec::new(),
+            configuration: Configuration::of_voters(&[member]),
+            compared: Comparison::default(),
+        };
+        let (commit, state) = (applied.index, PartitionState::default());
+        let progress = Progress { term, vote: replica, commit, applied, state, log_bytes: 0 };
+        ops.extend([WriteOp::Replica { group, record }, WriteOp::Progress { group, progress }]);
+        Ok(StoreHandle::new(self.database.clone()).write(WriteBatch { ops })?)
+    }
+
+    fn promise(&self) -> anyhow::Result<()> {
+        let promised =
+            (self.database.identity().node.to_string(), self.generation.get(), self.records);
+        let unfinished = self.home.join(PROMISED).with_extension("tmp");
+        fs::write(&unfinished, serde_json::to_vec(&promised)?)?;
+        Ok(fs::rename(unfinished, self.home.join(PROMISED))?)
+    }
+
+    fn check(&self) -> anyhow::Result<()> {
+        if let Ok(promised) = fs::read(self.home.join(PROMISED)) {
+            let (node, generation, records): (String, u64, u64) =
+                serde_json::from_slice(&promised)?;
+            assert_eq!(node, self.database.identity().node.to_string());
+            assert!(self.generation.get() >= generation, "generation {generation} is lost");
+            assert!(self.records >= records, "{} of {records} records are left", self.records);
+        }
+        let mut listed = 0;
+        self.database.read_point().records(PARTITION, self.generation, |_, _| {
+            listed += 1;
+            ControlFlow::Continue(())
+        })?;
+        assert_eq!(listed, self.records, "records in a scan");
+        for number in 0..self.records {
+            let (key, record) = row(number);
+            let found = self.database.get(PARTITION, self.generation, &key)?;
+            assert!(found == Some(record), "record {number} is wrong or missing");
+        }
+        Ok(())
+    }
+}
+
+/// The key is long, so that what RocksDB's manifest says of a file takes several sectors.
+fn row(number: u64) -> (Bytes, Bytes) {
+    let mut value = vec![0; 8 << 10];
+    SmallRng::seed_from_u64(number).fill_bytes(&mut value);
+    let record = Record {
+        version: Version(number + 1),
+        expires_at_ms: None,
+        content_type: None,
+        value: value.into(),
+    };
+    (format!("{number:0600}").into(), record.encode())
+}
