@@ -36,6 +36,12 @@ counter! {
     Revision(u64)
 }
 
+impl Version {
+    /// The highest that a restore may raise versions to. It leaves room for all writes to come: no node takes a copy of a
+    /// partition whose counter is near its end.
+    pub const RAISED_MAX: Self = Self(COUNTER_MAX / 2);
+}
+
 /// Identifies a cluster; drawn at random when the cluster is founded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]

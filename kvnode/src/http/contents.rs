@@ -106,6 +106,10 @@ pub async fn restore(
     request: Request,
 ) -> Result<StatusCode, Refusal> {
     require_level(&app, Level::FIFTH, "restoring a backup")?;
+    if Version(above) > Version::RAISED_MAX {
+        let detail = format!("`above` is at most {}", Version::RAISED_MAX);
+        return Err(refuse(ProblemCode::MalformedRequest, detail));
+    }
     let (head, mut body) = request.into_parts();
     let quota = &app.quotas_of(&head.extensions).bodies;
     let whole = read(&mut body, RESTORE_BYTES_MAX, quota, app.limits()).await.map_err(of_body)?;

@@ -72,3 +72,14 @@ async fn what_is_cut_off_or_changed_on_its_way_is_not_restored() {
     let error = client.contents(&address, &params(4096, false)).await.unwrap_err();
     assert_eq!(error.problem().unwrap().code, ProblemCode::NoSuchPartition);
 }
+
+#[tokio::test]
+async fn versions_are_not_raised_to_the_end_of_their_range() {
+    let server = TestServer::founded().await;
+    let highest = Version::RAISED_MAX.get();
+    for (above, status) in [(highest, 204), (highest + 1, 400), (u64::MAX, 400)] {
+        let line = format!("PUT /v1/admin/contents?above={above}");
+        let answer = server.connect().await.ask(&line, "", &[0; backup::END_BYTES]).await;
+        assert_eq!(answer.status, status, "{above}");
+    }
+}
