@@ -14,7 +14,7 @@ pub use stage::{MoveStage, PlanPhase};
 pub const PLAN_PATH: &str = "/v1/admin/plan";
 /// Path of [`StageRequest`].
 pub const PLAN_STAGE_PATH: &str = "/v1/admin/plan/stage";
-/// Path that forgets the draft.
+/// Path of [`ClearRequest`].
 pub const PLAN_CLEAR_PATH: &str = "/v1/admin/plan/clear";
 /// Path of [`ApplyRequest`].
 pub const PLAN_APPLY_PATH: &str = "/v1/admin/plan/apply";
@@ -80,6 +80,11 @@ pub struct StageRequest {
     /// The changes.
     pub changes: Vec<ChangeRequest>,
 }
+
+/// The body of `POST /v1/admin/plan/clear`: forgets all that is staged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ClearRequest {}
 
 /// The body of `POST /v1/admin/node/remove`: removes a node outside the ring, at once and for good. Its
 /// identity cannot join again.

@@ -25,7 +25,6 @@ use tower_service::Service as _;
 use super::access::{Caller, Need, need_of};
 use super::audit::{AuditLog, AuditedCall};
 use super::body::{BodyError, RequestBody};
-use super::extract::is_json;
 use super::limits::{HEADERS_MAX, HttpLimits};
 use super::problem::{RETRY_AFTER_SECONDS, Refusal, of_body, refuse};
 use super::quotas::{ClientQuotas, ConnectionQuotas, Quotas, Share};
@@ -290,11 +289,6 @@ impl Face {
                 log.write(&call.answered(refusal.status)).await?;
             }
             return Err(refusal);
-        }
-        // Pages of other sites can send any other type without being asked who they are.
-        if need == Need::Admin && head.method == Method::POST && !is_json(&head.headers) {
-            let detail = "calls that change the cluster need `Content-Type: application/json`";
-            return Err(refuse(ProblemCode::UnsupportedMediaType, detail));
         }
         if let Some((log, call)) = &audit {
             log.write(call).await?;

@@ -111,6 +111,8 @@ pub async fn json<T: DeserializeOwned>(
     app: &App,
     bytes_max: usize,
 ) -> Result<T, Refusal> {
+    // Pages of other sites can send any other type without being asked who they are. So every `POST` of an operator takes
+    // a document, if only an empty one.
     if !is_json(request.headers()) {
         let detail = "the body must be JSON, with `Content-Type: application/json`";
         return Err(refuse(ProblemCode::UnsupportedMediaType, detail));
@@ -148,7 +150,7 @@ impl<T: Serialize> IntoResponse for Json<T> {
 }
 
 /// Whether a request says that its body is JSON.
-pub fn is_json(headers: &HeaderMap) -> bool {
+fn is_json(headers: &HeaderMap) -> bool {
     let Some(text) = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()) else {
         return false;
     };

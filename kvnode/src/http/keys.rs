@@ -53,6 +53,15 @@ pub async fn answer(
     path: KeyPath<'_>,
     caller: &Caller,
 ) -> (Response, Option<Instant>) {
+    if !matches!(
+        head.method,
+        Method::GET | Method::HEAD | Method::PUT | Method::POST | Method::DELETE
+    ) {
+        let mut answer = refused(app, method_not_allowed(), None);
+        let allowed = HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE");
+        answer.headers_mut().insert(ALLOW, allowed);
+        return (answer, None);
+    }
     let key = match path.key() {
         Ok(key) => key,
         Err(error) => return (refused(app, of_key(error), None), None),
@@ -71,12 +80,7 @@ pub async fn answer(
         Method::PUT => Box::pin(put(app, head, body, key.clone(), &mut complete_at)).await,
         Method::POST => Box::pin(change(app, head, body, key.clone(), &mut complete_at)).await,
         Method::DELETE => Box::pin(delete(app, head, key.clone())).await,
-        _ => {
-            let mut answer = refused(app, method_not_allowed(), None);
-            let allowed = HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE");
-            answer.headers_mut().insert(ALLOW, allowed);
-            return (answer, None);
-        }
+        _ => unreachable!("other methods were refused"),
     };
     (answer.unwrap_or_else(|refusal| refused(app, refusal, Some(&key))), complete_at)
 }

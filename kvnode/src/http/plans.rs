@@ -6,10 +6,10 @@ use std::time::Instant;
 use axum::extract::State;
 use kvapi::ProblemCode;
 use kvapi::plans::{
-    ApplyRequest, ClusterSettings, Done, DraftAnswer, MIGRATIONS_PATH, Migrations, ORDER_PATH,
-    PLAN_APPLY_PATH, PLAN_CLEAR_PATH, PLAN_PATH, PLAN_STAGE_PATH, PlanActionRequest, PlanAnswer,
-    REMOVE_NODE_PATH, RemoveNodeRequest, SETTINGS_PATH, SettingsRequest, StageRequest, WHY_PATH,
-    WhyAnswer,
+    ApplyRequest, ClearRequest, ClusterSettings, Done, DraftAnswer, MIGRATIONS_PATH, Migrations,
+    ORDER_PATH, PLAN_APPLY_PATH, PLAN_CLEAR_PATH, PLAN_PATH, PLAN_STAGE_PATH, PlanActionRequest,
+    PlanAnswer, REMOVE_NODE_PATH, RemoveNodeRequest, SETTINGS_PATH, SettingsRequest, StageRequest,
+    WHY_PATH, WhyAnswer,
 };
 use kvcore::cluster::{ClusterRefusal, SettingsChange};
 use migration::PlanId;
@@ -71,12 +71,14 @@ pub async fn stage(
 #[utoipa::path(
     post,
     path = PLAN_CLEAR_PATH,
+    request_body = ClearRequest,
     responses((status = 200, description = "Nothing is staged", body = Done))
 )]
 pub async fn clear(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
+    Json(ClearRequest {}): Json<ClearRequest>,
 ) -> Reply<Done> {
     orders::clear(app.service(), deadline).await.map_err(|error| app.refused(error))?;
     Ok(Json(Done {}))

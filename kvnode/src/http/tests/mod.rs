@@ -6,6 +6,7 @@ mod contents;
 pub(crate) mod fake;
 mod golden;
 mod keys;
+mod methods;
 mod page;
 mod plans;
 mod problems;

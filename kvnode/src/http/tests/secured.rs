@@ -288,7 +288,7 @@ async fn a_page_of_another_site_orders_nothing() {
     let ask = async |host: &str, origin: &str, content_type: &str| {
         let mut stream = TcpStream::connect(server.address).await.unwrap();
         let request = format!(
-            "POST /v1/admin/plan HTTP/1.1\r\nHost: {host}\r\n{origin}Content-Type: {content_type}\r\n\
+            "POST /v1/admin/plan/stage HTTP/1.1\r\nHost: {host}\r\n{origin}Content-Type: {content_type}\r\n\
              Connection: close\r\nContent-Length: 2\r\n\r\n{{}}"
         );
         stream.write_all(request.as_bytes()).await.unwrap();
