@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::body::{Body, to_bytes};
+use axum::body::Body;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -24,8 +24,9 @@ use utoipa::IntoParams;
 
 use super::access::{Caller, Need};
 use super::app::App;
+use super::body::read;
 use super::extract::{Deadline, Params};
-use super::problem::{Refusal, of_request, refuse};
+use super::problem::{Refusal, of_body, of_request, refuse};
 use super::quotas::Share;
 use super::scan::key_of;
 use super::values::text_or_base64;
@@ -101,15 +102,16 @@ pub async fn watch_from(
     caller: Caller,
     extensions: Extensions,
     Params(params): Params<WatchParams>,
-    body: Body,
+    mut body: Body,
 ) -> Result<Response, Refusal> {
     if params.from.is_some() {
         let detail = "the token stands in the body: leave out `from`, or send a `GET`";
         return Err(refuse(ProblemCode::MalformedRequest, detail));
     }
     let interest = interest_of(&params, &caller)?;
-    let body = to_bytes(body, TOKEN_BYTES_MAX).await.ok();
-    let token = body.and_then(|body| String::from_utf8(body.into()).ok()).ok_or_else(no_token)?;
+    let quota = &app.quotas_of(&extensions).bodies;
+    let whole = read(&mut body, TOKEN_BYTES_MAX, quota, app.limits()).await.map_err(of_body)?;
+    let token = std::str::from_utf8(&whole.bytes).map_err(|_| no_token())?;
     let token = Some(token.trim().to_owned()).filter(|token| !token.is_empty());
     let wanted = Wanted { interest, token, values: params.values };
     begin(app, deadline, caller, wanted, &extensions).await

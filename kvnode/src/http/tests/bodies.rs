@@ -137,10 +137,12 @@ async fn a_client_that_asks_before_it_sends_is_told_to_go_on_or_not() {
 async fn a_body_that_comes_too_slowly_is_given_up() {
     let limits = HttpLimits { body_pause_max: Duration::from_millis(100), ..HttpLimits::default() };
     let server = TestServer::start(Fake::founded(), limits).await;
-    let mut connection = server.connect().await;
-    connection.send("PUT /v1/kv/a HTTP/1.1\r\nHost: t\r\nContent-Length: 5\r\n\r\nhe").await;
-    let answer = connection.answer(false).await;
-    assert_eq!((answer.status, answer.code().as_str()), (408, "request-timeout"));
+    for line in ["PUT /v1/kv/a", "POST /v1/watch"] {
+        let mut connection = server.connect().await;
+        connection.send(format!("{line} HTTP/1.1\r\nHost: t\r\nContent-Length: 5\r\n\r\nhe")).await;
+        let answer = connection.answer(false).await;
+        assert_eq!((answer.status, answer.code().as_str()), (408, "request-timeout"), "{line}");
+    }
     assert!(server.backend().record(b"a").is_none());
 }
 
