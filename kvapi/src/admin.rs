@@ -9,6 +9,7 @@ use utoipa::ToSchema;
 
 use crate::kv::Health;
 use crate::plans::PlanSummary;
+use crate::schemas::Name;
 use crate::upkeep::UpgradeStatus;
 
 /// Path of [`NodeInfo`].
@@ -147,19 +148,22 @@ pub struct ReplicaInfo {
 #[serde(deny_unknown_fields)]
 pub struct InitRequest {
     /// Peer addresses of the founding nodes, the addressed node's own included.
+    #[schema(min_items = 1, max_items = 1024)]
     pub founders: Vec<String>,
     /// Number of partitions, a power of two; fixed for ever.
     #[serde(default = "InitRequest::partitions_default")]
+    #[schema(minimum = 1, maximum = 65536)]
     pub partitions: u32,
     /// Copies of each partition.
     #[serde(default = "InitRequest::replication_factor_default")]
+    #[schema(minimum = 1, maximum = 7)]
     pub replication_factor: u8,
     /// Tokens per node of weight 1 under the `random` policy.
     #[serde(default = "InitRequest::vnodes_per_node_default")]
     pub vnodes_per_node: u32,
     /// How tokens are given to nodes.
     #[serde(default)]
-    #[schema(value_type = String)]
+    #[schema(value_type = String, pattern = "^(balanced|random)$")]
     pub policy: TokenPolicy,
 }
 
@@ -364,7 +368,7 @@ pub struct TransferRequest {
     #[schema(value_type = u32)]
     pub partition: PartitionId,
     /// Name of the node that should lead.
-    #[schema(value_type = String)]
+    #[schema(value_type = Name)]
     pub to: NodeName,
 }
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use utoipa::ToSchema;
 
 use crate::problem::{Outcome, Problem};
+use crate::schemas::{Base64, TimeToLive, VersionTag};
 
 /// Reads base64, with or without padding, of either alphabet. Where it stands in a query, a `+` may have become a blank.
 #[must_use]
@@ -36,6 +37,7 @@ pub const ATOMIC_BYTES_MAX: usize = 4 << 20;
 pub struct BatchRequest {
     /// The operations, 1000 at the most. Those on one key are executed in their order.
     #[serde(deserialize_with = "bounded")]
+    #[schema(max_items = 1000)]
     pub ops: Vec<BatchOp>,
     /// All or none: the keys must share one tag, such as `{user7}`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -99,18 +101,22 @@ pub struct BatchOp {
     pub op: OpKind,
     /// The key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(min_length = 1, max_length = 4096)]
     pub key: Option<String>,
     /// The key in base64, with or without padding.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Base64>)]
     pub key_b64: Option<String>,
     /// For `put` and `append`: the value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
     /// The value in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Base64>)]
     pub value_b64: Option<String>,
     /// For `put` and `append`: the media type to store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(pattern = r"^([!-~]([\t -~]*[!-~])?)?$")]
     pub content_type: Option<String>,
     /// For `put`, `incr` and `touch`: seconds, `keep` or `none`, as in the calls on one key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -123,6 +129,7 @@ pub struct BatchOp {
     pub if_match: Option<VersionField>,
     /// `*`: only if the key is absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(pattern = r"^\*$")]
     pub if_none_match: Option<String>,
 }
 
@@ -159,6 +166,7 @@ pub enum TtlField {
     /// Seconds.
     Seconds(f64),
     /// `keep`, `none`, or seconds as text.
+    #[schema(value_type = TimeToLive)]
     Text(String),
 }
 
@@ -169,6 +177,7 @@ pub enum VersionField {
     /// The number.
     Number(u64),
     /// The text.
+    #[schema(value_type = VersionTag)]
     Text(String),
 }
 

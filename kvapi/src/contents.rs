@@ -31,7 +31,7 @@ pub struct ContentsParams {
     /// Leave out what expires before this time, in unix milliseconds. What has expired already is always left out.
     #[serde(default)]
     pub alive_at_ms: u64,
-    /// Read no more than this; at least 1 MiB.
+    /// Read no more than this; less than 1 MiB counts as 1 MiB.
     pub bytes_per_second: Option<u64>,
 }
 
@@ -56,5 +56,6 @@ pub struct PartitionHead {
 #[into_params(parameter_in = Query)]
 pub struct RestoreParams {
     /// All keys get versions above this one, from now on.
+    #[param(maximum = 2_305_843_009_213_693_952_u64)]
     pub above: u64,
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// Epoch of the ring that the sender works with; 0 before the cluster was founded.
 pub const KV_RING_EPOCH: HeaderName = HeaderName::from_static("kv-ring-epoch");
@@ -72,7 +73,7 @@ pub struct KnownVersions {
 }
 
 /// Which of a key's states a read may return.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Consistency {
     /// The latest acknowledged state.

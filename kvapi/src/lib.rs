@@ -24,6 +24,7 @@ pub mod problem;
 pub mod rate_limits;
 pub mod recovery;
 pub mod scan;
+pub mod schemas;
 pub mod scrub;
 pub mod stream;
 pub mod token;

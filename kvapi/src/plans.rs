@@ -6,6 +6,8 @@ use placement::{Epoch, NodeName, PartitionId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::schemas::Name;
+
 mod stage;
 
 pub use stage::{MoveStage, PlanPhase};
@@ -36,38 +38,39 @@ pub enum ChangeRequest {
     /// A spare becomes a member.
     Join {
         /// The spare.
-        #[schema(value_type = String)]
+        #[schema(value_type = Name)]
         node: NodeName,
     },
     /// A live member leaves.
     Drain {
         /// The member.
-        #[schema(value_type = String)]
+        #[schema(value_type = Name)]
         node: NodeName,
     },
     /// A dead member is removed; the copies that it held are made anew from the others. A node outside the
     /// ring needs no plan: see [`RemoveNodeRequest`].
     Remove {
         /// The member.
-        #[schema(value_type = String)]
+        #[schema(value_type = Name)]
         node: NodeName,
     },
     /// A spare takes exactly what a member has. With one name twice the member is given up as lost,
     /// and the new node takes its place that has registered under its name.
     Replace {
         /// The member.
-        #[schema(value_type = String)]
+        #[schema(value_type = Name)]
         old: NodeName,
         /// The spare.
-        #[schema(value_type = String)]
+        #[schema(value_type = Name)]
         new: NodeName,
     },
     /// A member's share becomes another.
     Reweight {
         /// The member.
-        #[schema(value_type = String)]
+        #[schema(value_type = Name)]
         node: NodeName,
         /// Its weight from now on.
+        #[schema(minimum = 1)]
         weight: u32,
     },
 }
@@ -78,6 +81,7 @@ pub enum ChangeRequest {
 #[serde(deny_unknown_fields)]
 pub struct StageRequest {
     /// The changes.
+    #[schema(min_items = 1)]
     pub changes: Vec<ChangeRequest>,
 }
 
@@ -92,7 +96,7 @@ pub struct ClearRequest {}
 #[serde(deny_unknown_fields)]
 pub struct RemoveNodeRequest {
     /// The node, which must be down.
-    #[schema(value_type = String)]
+    #[schema(value_type = Name)]
     pub node: NodeName,
 }
 
@@ -557,19 +561,24 @@ pub struct SettingsRequest {
     pub copy_bytes_per_second: Option<u64>,
     /// Moves at a time per node.
     #[serde(default)]
+    #[schema(minimum = 1)]
     pub moves_per_node: Option<u32>,
     /// The grace, in milliseconds.
     #[serde(default)]
+    #[schema(maximum = 3_153_600_000_000_u64)]
     pub grace_ms: Option<u64>,
     /// Milliseconds after which the copies of a node that is down are restored on other nodes; 0 for never, else at
     /// least 1000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(maximum = 3_153_600_000_000_u64)]
     pub repair_after_ms: Option<u64>,
     /// Nodes that decide about membership: 3 or 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 3, maximum = 5)]
     pub membership_voters: Option<u32>,
     /// Milliseconds after which the copies of a partition are compared again; 0 for on order only, else at least a
     /// minute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(maximum = 3_153_600_000_000_u64)]
     pub scrub_every_ms: Option<u64>,
 }

@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::schemas::Base64;
+
 /// Path of [`RateLimits`] and [`RateLimit`].
 pub const RATE_LIMITS_PATH: &str = "/v1/admin/rate-limits";
 
@@ -19,9 +21,11 @@ pub struct RateLimits {
 pub struct RateLimit {
     /// What the limited keys begin with, if it is text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_length = 256)]
     pub prefix: Option<String>,
     /// What the limited keys begin with in base64, if it is no text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Base64>)]
     pub prefix_b64: Option<String>,
     /// Reads per second; unlimited if left out.
     #[serde(default, skip_serializing_if = "Option::is_none")]

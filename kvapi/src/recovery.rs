@@ -4,6 +4,8 @@ use placement::{NodeName, PartitionId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::schemas::Name;
+
 /// Path of [`RecoveryPreview`] and [`RecoveryRequest`].
 pub const RECOVERY_PATH: &str = "/v1/admin/recovery";
 
@@ -48,7 +50,7 @@ pub struct PastRecovery {
 #[serde(deny_unknown_fields)]
 pub struct RecoveryRequest {
     /// The nodes that are given up, as they were reviewed. They must never serve again.
-    #[schema(value_type = Vec<String>)]
+    #[schema(value_type = Vec<Name>)]
     pub gone: Vec<NodeName>,
 }
 

@@ -4,6 +4,8 @@ use placement::{NodeName, PartitionId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::schemas::Name;
+
 /// Path of [`ScrubStatus`] and [`ScrubRequest`].
 pub const SCRUB_PATH: &str = "/v1/admin/scrub";
 /// Path of [`RepairCopiesRequest`].
@@ -50,7 +52,7 @@ pub struct ScrubRequest {}
 #[serde(deny_unknown_fields)]
 pub struct RepairCopiesRequest {
     /// The nodes whose copies are wrong.
-    #[schema(value_type = Vec<String>)]
+    #[schema(value_type = Vec<Name>)]
     pub nodes: Vec<NodeName>,
 }
 

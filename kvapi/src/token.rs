@@ -6,6 +6,8 @@ use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::schemas::Name;
+
 /// Path of [`Tokens`] and [`CreateToken`].
 pub const TOKENS_PATH: &str = "/v1/admin/tokens";
 /// Path of [`RevokeToken`].
@@ -98,9 +100,11 @@ fn bytes_of(digits: &str) -> Option<[u8; 32]> {
 pub struct Scopes {
     /// Reading keys that begin with one of these.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 16)]
     pub read: Vec<String>,
     /// Writing keys that begin with one of these.
     #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 16)]
     pub write: Vec<String>,
     /// `/metrics`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -118,6 +122,7 @@ pub struct Scopes {
 #[serde(deny_unknown_fields)]
 pub struct CreateToken {
     /// Its name, unique among the tokens.
+    #[schema(value_type = Name)]
     pub name: String,
     /// What it allows.
     pub scopes: Scopes,

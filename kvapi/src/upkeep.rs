@@ -4,6 +4,8 @@ use placement::NodeName;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::schemas::Name;
+
 /// Path of [`MaintenanceRequest`].
 pub const MAINTENANCE_PATH: &str = "/v1/admin/node/maintenance";
 /// Path of [`ReadOnlyRequest`].
@@ -16,7 +18,7 @@ pub const FINISH_UPGRADE_PATH: &str = "/v1/admin/upgrade/finish";
 #[serde(deny_unknown_fields)]
 pub struct MaintenanceRequest {
     /// Name of the node.
-    #[schema(value_type = String)]
+    #[schema(value_type = Name)]
     pub node: NodeName,
     /// Whether it is in maintenance from now on.
     pub on: bool,

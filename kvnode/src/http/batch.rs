@@ -28,7 +28,7 @@ use super::access::{Caller, Need};
 use super::answers;
 use super::app::App;
 use super::extract::{Deadline, NoParams, Params, json};
-use super::keys::{KeyHeaders, WriteHeaders};
+use super::keys::{TimeoutHeader, WriteHeaders};
 use super::problem::{Refusal, of_request, refuse};
 use super::quotas::Share;
 use super::read_turns::ReadTurns;
@@ -72,7 +72,7 @@ impl FromRequest<Arc<App>> for Batch {
 #[utoipa::path(
     post,
     path = BATCH_PATH,
-    params(WriteHeaders, KeyHeaders),
+    params(WriteHeaders, TimeoutHeader),
     request_body = BatchRequest,
     responses((status = 200, description = "One result for each operation", body = BatchAnswer))
 )]

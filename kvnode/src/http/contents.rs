@@ -22,6 +22,7 @@ use kvcore::{Level, Version};
 use super::app::App;
 use super::body::read;
 use super::extract::{Deadline, Params};
+use super::keys::Binary;
 use super::problem::{Refusal, not_initialised, of_body, of_request, refuse};
 use super::watchdog::OpenRequest;
 use super::writes::require_level;
@@ -40,7 +41,7 @@ const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
     get,
     path = CONTENTS_PATH,
     params(ContentsParams),
-    responses((status = 200, description = "The partition", content_type = CONTENT_TYPE_DEFAULT, body = PartitionHead))
+    responses((status = 200, description = "The partition", content_type = CONTENT_TYPE_DEFAULT, body = Binary))
 )]
 pub async fn contents(
     State(app): State<Arc<App>>,
@@ -96,7 +97,7 @@ pub async fn contents(
     put,
     path = CONTENTS_PATH,
     params(RestoreParams),
-    request_body(content = Vec<u8>, content_type = CONTENT_TYPE_DEFAULT),
+    request_body(content = Binary, content_type = CONTENT_TYPE_DEFAULT),
     responses((status = 204, description = "They are stored"))
 )]
 pub async fn restore(

@@ -25,8 +25,9 @@ const LIMIT_MAX: usize = 100;
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct HotKeysParams {
-    /// How many keys of each kind; at most 100.
+    /// How many keys of each kind; more than 100 count as 100.
     #[serde(default = "ten")]
+    #[param(value_type = u64)]
     limit: usize,
 }
 

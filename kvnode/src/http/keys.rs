@@ -17,6 +17,7 @@ use kvapi::headers::{
     CONTENT_TYPE_DEFAULT, KV_CONSISTENCY, KV_EXPIRES_AT, KV_IDEMPOTENT_REPLAY, KV_PARTITION,
     KV_RING_EPOCH, KV_ROUTE, KV_SERVED_BY, KV_STALENESS_MS,
 };
+use kvapi::schemas::{TimeToLive, VersionTag};
 use kvapi::{
     Consistency, KeyPath, KnownVersions, Outcome, Precondition, Problem, ProblemCode, Retry,
     RouteMode,
@@ -91,7 +92,7 @@ pub async fn answer(
 #[into_params(parameter_in = Query)]
 struct ReadParams {
     /// `linearizable`, which is the default, or `stale`.
-    #[param(value_type = Option<String>)]
+    #[param(inline)]
     consistency: Option<Consistency>,
 }
 
@@ -99,20 +100,27 @@ struct ReadParams {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "the headers are read one by one")]
-pub struct KeyHeaders {
+struct KeyHeaders {
     /// `direct`: answer 421 instead of forwarding.
-    #[param(rename = "KV-Route")]
+    #[param(rename = "KV-Route", pattern = "^direct$")]
     route: Option<String>,
+}
+
+/// The header of all calls on data, for the description of the API alone.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "the headers are read one by one")]
+pub struct TimeoutHeader {
     /// How long the client waits for the answer; the node answers 503 or 504 before that.
-    #[param(rename = "KV-Timeout-Ms")]
+    #[param(rename = "KV-Timeout-Ms", minimum = 1)]
     timeout: Option<u64>,
 }
 
-/// A value: any bytes.
+/// Any bytes.
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]
 #[expect(dead_code, reason = "it stands in the description of the API alone")]
-struct Value(Vec<u8>);
+pub struct Binary(Vec<u8>);
 
 /// Parameters of a write.
 #[derive(Debug, Default, Deserialize, IntoParams)]
@@ -121,11 +129,12 @@ struct Value(Vec<u8>);
 struct WriteParams {
     /// Seconds after which the key is absent again, or when, as `@` and unix milliseconds, or `keep`: when it would have
     /// been anyway.
+    #[param(value_type = Option<TimeToLive>, inline)]
     ttl: Option<String>,
 }
 
 /// What a `POST` does.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 enum ChangeOp {
     Incr,
@@ -139,11 +148,12 @@ enum ChangeOp {
 #[into_params(parameter_in = Query)]
 struct ChangeParams {
     /// `incr`, `append` or `touch`.
-    #[param(value_type = String)]
+    #[param(inline)]
     op: ChangeOp,
     /// For `incr`: what to add, 1 by default.
     by: Option<i64>,
     /// For `incr` and `touch`: seconds, or `@` and unix milliseconds; for `touch` also `none`.
+    #[param(value_type = Option<TimeToLive>, inline)]
     ttl: Option<String>,
 }
 
@@ -153,7 +163,7 @@ struct ChangeParams {
 #[expect(dead_code, reason = "the headers are read one by one")]
 pub struct WriteHeaders {
     /// Names the write: sent again with the same name, it has no further effect and gets the same answer.
-    #[param(rename = "Idempotency-Key")]
+    #[param(rename = "Idempotency-Key", pattern = "^[!-~]+$", min_length = 1, max_length = 64)]
     idempotency_key: Option<String>,
     /// Seconds for which the name is remembered, 600 by default.
     #[param(rename = "KV-Idempotency-Window", minimum = 1, maximum = 86400)]
@@ -167,13 +177,15 @@ pub struct WriteHeaders {
     method(get, head),
     path = "/v1/kv/{key}",
     params(
-        ("key" = String, Path, description = "The key"),
+        ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
         ReadParams,
-        ("If-None-Match" = Option<String>, Header, description = "Answer 304 if the version is this one (`\"V\"`)"),
+        ("If-None-Match" = Option<String>, Header, description = "Answer 304 if the version is this one (`\"V\"`)",
+            pattern = r#"^(\*|(W/)?"[ -+\--~]*")( *, *(\*|(W/)?"[ -+\--~]*"))*$"#),
         KeyHeaders,
+        TimeoutHeader,
     ),
     responses(
-        (status = 200, description = "The value", body = Value, content_type = "application/octet-stream"),
+        (status = 200, description = "The value, with the type that was stored", body = Binary, content_type = "*/*"),
         (status = 304, description = "The version is known"),
     )
 )]
@@ -214,14 +226,15 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal> {
     put,
     path = "/v1/kv/{key}",
     params(
-        ("key" = String, Path, description = "The key"),
+        ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
         WriteParams,
-        ("If-Match" = Option<String>, Header, description = "Only if the key has this version (`\"V\"`), or any (`*`)"),
-        ("If-None-Match" = Option<String>, Header, description = "`*`: only if the key is absent"),
+        ("If-Match" = inline(Option<VersionTag>), Header, description = "Only if the key has this version (`\"V\"`), or any (`*`)"),
+        ("If-None-Match" = Option<String>, Header, description = "`*`: only if the key is absent", pattern = r"^\*$"),
         WriteHeaders,
         KeyHeaders,
+        TimeoutHeader,
     ),
-    request_body(content = Value, content_type = "application/octet-stream"),
+    request_body(content = Option<Binary>, content_type = "application/octet-stream"),
     responses((status = 204, description = "It is stored; the `ETag` names its version"))
 )]
 async fn put(
@@ -266,10 +279,11 @@ async fn put(
     delete,
     path = "/v1/kv/{key}",
     params(
-        ("key" = String, Path, description = "The key"),
-        ("If-Match" = Option<String>, Header, description = "Only if the key has this version (`\"V\"`), or any (`*`)"),
+        ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
+        ("If-Match" = inline(Option<VersionTag>), Header, description = "Only if the key has this version (`\"V\"`), or any (`*`)"),
         WriteHeaders,
         KeyHeaders,
+        TimeoutHeader,
     ),
     responses((status = 204, description = "It is absent now"))
 )]
@@ -294,14 +308,15 @@ async fn delete(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal
     post,
     path = "/v1/kv/{key}",
     params(
-        ("key" = String, Path, description = "The key"),
+        ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
         ChangeParams,
-        ("If-Match" = Option<String>, Header, description = "Only if the key has this version (`\"V\"`), or any (`*`)"),
-        ("If-None-Match" = Option<String>, Header, description = "`*`: only if the key is absent"),
+        ("If-Match" = inline(Option<VersionTag>), Header, description = "Only if the key has this version (`\"V\"`), or any (`*`)"),
+        ("If-None-Match" = Option<String>, Header, description = "`*`: only if the key is absent", pattern = r"^\*$"),
         WriteHeaders,
         KeyHeaders,
+        TimeoutHeader,
     ),
-    request_body(description = "What `append` adds; empty otherwise", content = Option<Value>, content_type = "application/octet-stream"),
+    request_body(description = "What `append` adds; empty otherwise", content = Option<Binary>, content_type = "application/octet-stream"),
     responses(
         (status = 200, description = "`incr`: the new number", body = String, content_type = "text/plain"),
         (status = 204, description = "It is done; the `ETag` names the version"),

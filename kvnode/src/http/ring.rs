@@ -72,7 +72,7 @@ pub struct RingParams {
     after_epoch: Option<u64>,
     /// How long to wait for one, such as `30s`.
     #[serde(default, deserialize_with = "duration")]
-    #[param(value_type = Option<String>)]
+    #[param(value_type = Option<String>, pattern = "^[0-9]+(ms|s|m|h)$")]
     wait: Option<Duration>,
     /// The ring of this epoch, if it is still kept.
     epoch: Option<u64>,
@@ -161,7 +161,7 @@ fn ring_answer(epoch: Epoch, content_type: &'static str, body: Bytes) -> Respons
 #[utoipa::path(
     get,
     path = "/v1/locate/{key}",
-    params(("key" = String, Path, description = "The key")),
+    params(("key" = String, Path, description = "The key", min_length = 1, max_length = 4096)),
     responses((status = 200, description = "The key's place", body = LocateAnswer))
 )]
 pub fn locate(app: &App, head: &Parts, path: KeyPath<'_>) -> Result<Response, Refusal> {

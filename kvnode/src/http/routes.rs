@@ -6,18 +6,23 @@ use std::sync::Arc;
 use axum::Router;
 use axum::routing::get;
 use bytes::Bytes;
+use http::Method;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use kvapi::Problem;
+use kvapi::contents::PartitionHead;
 use kvapi::headers::{
     CONTENT_TYPE_PROBLEM, KV_CONSISTENCY, KV_PARTITION, KV_RING_EPOCH, KV_ROUTE, KV_SERVED_BY,
     KV_STALENESS_MS,
 };
+use kvapi::watch::{KeyChange, Progress};
+use serde_json::{Value, json};
 use utoipa::OpenApi;
 use utoipa::openapi::path::Operation;
 use utoipa::openapi::{ContentBuilder, InfoBuilder, PathItem, Ref, Response, ResponseBuilder};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::access::{Need, need_of};
 use super::app::App;
 use super::extract::{NoParams, Params};
 use super::problem::{method_not_allowed, no_such_path};
@@ -26,11 +31,18 @@ use super::{
     scrub, tokens, ui, upkeep, watch,
 };
 
-/// The calls on a key, which no router sees, and what problems look like.
+/// The paths that end in a key, each with its twin for keys in base64url.
+const KEY_PATHS: [(&str, &str); 2] =
+    [("/v1/kv/{key}", "/v1/kv64/{key}"), ("/v1/locate/{key}", "/v1/locate64/{key}")];
+/// Canonical base64url: the spare bits of the last character are zero.
+const BASE64_URL: &str =
+    "^([A-Za-z0-9_-]{4})*([A-Za-z0-9_-][AQgw]|[A-Za-z0-9_-]{2}[AEIMQUYcgkosw048])?$";
+
+/// The calls on a key, which no router sees, and what problems and the parts of streams look like.
 #[derive(OpenApi)]
 #[openapi(
     paths(keys::get, keys::put, keys::change, keys::delete, ring::locate),
-    components(schemas(Problem))
+    components(schemas(Problem, PartitionHead, KeyChange, Progress))
 )]
 struct KeyCalls;
 
@@ -110,9 +122,7 @@ fn described(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
              problems (RFC 9457) with a stable `code` and the `outcome` of the request."
         )))
         .build();
-    for (raw, base64) in
-        [("/v1/kv/{key}", "/v1/kv64/{key}"), ("/v1/locate/{key}", "/v1/locate64/{key}")]
-    {
+    for (raw, base64) in KEY_PATHS {
         let item = api.paths.paths.get(raw).cloned().expect("the calls on keys are described");
         api.paths.paths.insert(base64.to_owned(), item);
     }
@@ -120,12 +130,60 @@ fn described(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
         let encoding = if path.contains("64/") { "_base64" } else { "" };
         for (method, operation) in operations(item) {
             operation.responses.responses.insert("default".to_owned(), problem().into());
+            if need_of(&Method::GET, path) == Some(Need::Nothing) {
+                operation.security = Some(Vec::new());
+            }
             // Handlers serve several methods and paths, and generated clients want a name for each.
             let name = operation.operation_id.take().unwrap_or_default();
             operation.operation_id = Some(format!("{method}{name}{encoding}"));
         }
     }
-    serde_json::to_vec(&api).expect("a description has only strings and numbers")
+    let mut api = serde_json::to_value(&api).expect("a description has only strings and numbers");
+    api["components"]["securitySchemes"] = json!({"token": {
+        "type": "http",
+        "scheme": "bearer",
+        "description": "A token, `rk_...`. A cluster without credentials needs none.",
+    }});
+    api["security"] = json!([{"token": []}, {}]);
+    for (_, base64) in KEY_PATHS {
+        let item = api["paths"][base64].as_object_mut().expect("it was added above");
+        for operation in item.values_mut() {
+            // The key comes first.
+            operation["parameters"][0]["schema"] =
+                json!({"type": "string", "minLength": 2, "pattern": BASE64_URL});
+        }
+    }
+    // utoipa does not pass `deny_unknown_fields` on to the variants of an enum.
+    let changes = api["components"]["schemas"]["ChangeRequest"]["oneOf"].as_array_mut();
+    for change in changes.expect("it is an enum") {
+        change["additionalProperties"] = json!(false);
+    }
+    correct_types(&mut api);
+    api.to_string().into_bytes()
+}
+
+/// utoipa describes an unsigned number as a signed one with a minimum, which halves its range, and a parameter or
+/// body that may be left out as one that may be `null`.
+fn correct_types(part: &mut Value) {
+    let ranges = [("int32", "uint32", u64::from(u32::MAX)), ("int64", "uint64", u64::MAX)];
+    for (signed, unsigned, maximum) in ranges {
+        if part["format"] == signed && part["minimum"].is_u64() && part["maximum"].is_null() {
+            part["format"] = json!(unsigned);
+            part["maximum"] = json!(maximum);
+        }
+    }
+    if let Some(schema) = part.get_mut("schema") {
+        if schema["oneOf"][1]["type"] == "null" {
+            *schema = schema["oneOf"][0].take();
+        } else if let Some(present) = schema["type"].get(0).cloned() {
+            schema["type"] = present;
+        }
+    }
+    match part {
+        Value::Object(fields) => fields.values_mut().for_each(correct_types),
+        Value::Array(items) => items.iter_mut().for_each(correct_types),
+        _ => {}
+    }
 }
 
 /// The operations of a path, with what tells a `HEAD` from the `GET` of the same handler.

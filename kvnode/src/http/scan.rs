@@ -12,6 +12,7 @@ use kvapi::ProblemCode;
 use kvapi::scan::{
     PAGE_BYTES_MAX, PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX, SCAN_PATH, ScanItem, ScanOrder, ScanPage,
 };
+use kvapi::schemas::Base64;
 use kvcore::Level;
 use kvcore::partition::{Limits, Record};
 use serde::Deserialize;
@@ -21,7 +22,7 @@ use super::access::{Caller, Need};
 use super::answers::counted;
 use super::app::App;
 use super::extract::{Deadline, Params};
-use super::keys::KeyHeaders;
+use super::keys::TimeoutHeader;
 use super::problem::{Refusal, of_request, refuse};
 use super::values::{bytes_of, text_or_base64};
 use super::writes::require_level;
@@ -33,12 +34,16 @@ use crate::listing::KeyRange;
 #[into_params(parameter_in = Query)]
 pub struct ScanParams {
     /// Only keys that begin with this.
+    #[param(max_length = 4096)]
     prefix: Option<String>,
     /// The prefix in base64.
+    #[param(value_type = Option<Base64>, inline)]
     prefix_b64: Option<String>,
     /// Only keys after this one: `next` of the last page.
+    #[param(max_length = 4096)]
     after: Option<String>,
     /// The same in base64.
+    #[param(value_type = Option<Base64>, inline)]
     after_b64: Option<String>,
     /// Keys on the page, 100 by default.
     #[param(minimum = 1, maximum = 1000)]
@@ -48,7 +53,7 @@ pub struct ScanParams {
     keys_only: bool,
     /// `key`, or `partition`: one partition after another, which costs less.
     #[serde(default)]
-    #[param(value_type = Option<String>)]
+    #[param(inline)]
     order: ScanOrder,
 }
 
@@ -59,7 +64,7 @@ pub struct ScanParams {
 #[utoipa::path(
     get,
     path = SCAN_PATH,
-    params(ScanParams, KeyHeaders),
+    params(ScanParams, TimeoutHeader),
     responses((status = 200, description = "A page of keys", body = ScanPage))
 )]
 pub async fn scan(

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures_util::stream;
 use http::Extensions;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
+use kvapi::schemas::Base64;
 use kvapi::watch::{CONTENT_TYPE_EVENTS, EventKind, KeyChange, Progress, WATCH_PATH};
 use kvapi::{Problem, ProblemCode};
 use kvcore::Level;
@@ -20,7 +21,7 @@ use placement::PartitionId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch::Receiver;
 use tokio::time::{Sleep, sleep};
-use utoipa::IntoParams;
+use utoipa::{IntoParams, ToSchema};
 
 use super::access::{Caller, Need};
 use super::app::App;
@@ -48,8 +49,10 @@ const LAST_EVENT_ID: &str = "last-event-id";
 #[into_params(parameter_in = Query)]
 pub struct WatchParams {
     /// Only keys that begin with this.
+    #[param(max_length = 4096)]
     prefix: Option<String>,
     /// The prefix in base64.
+    #[param(value_type = Option<Base64>, inline)]
     prefix_b64: Option<String>,
     /// The token to go on from; from now on, if there is none. With `POST` it is the body.
     from: Option<String>,
@@ -61,6 +64,18 @@ pub struct WatchParams {
     all: bool,
 }
 
+/// One server-sent event.
+#[derive(ToSchema)]
+#[expect(dead_code, reason = "it stands in the description of the API alone")]
+struct WatchEvent {
+    event: EventKind,
+    /// For `progress`: the token.
+    id: Option<String>,
+    /// A `Progress` for `progress`, else a `KeyChange`.
+    #[schema(content_media_type = "application/json")]
+    data: String,
+}
+
 /// Watch keys: server-sent events `put`, `delete` and `expire`, in order for each key, and `progress` with a token.
 ///
 /// The first event is a `progress`. With its token, or a later one, a watch goes on after all that was told before it,
@@ -70,7 +85,7 @@ pub struct WatchParams {
     get,
     path = WATCH_PATH,
     params(WatchParams),
-    responses((status = 200, description = "Events", content_type = CONTENT_TYPE_EVENTS, body = KeyChange))
+    responses((status = 200, description = "Events", content_type = CONTENT_TYPE_EVENTS, body = WatchEvent))
 )]
 pub async fn watch(
     State(app): State<Arc<App>>,
@@ -93,8 +108,8 @@ pub async fn watch(
     post,
     path = WATCH_PATH,
     params(WatchParams),
-    request_body = String,
-    responses((status = 200, description = "Events", content_type = CONTENT_TYPE_EVENTS, body = KeyChange))
+    request_body(content = Option<String>, content_type = "text/plain"),
+    responses((status = 200, description = "Events", content_type = CONTENT_TYPE_EVENTS, body = WatchEvent))
 )]
 pub async fn watch_from(
     State(app): State<Arc<App>>,

@@ -42,3 +42,16 @@ fn whatever_the_description_refers_to_is_there() {
         assert!(schemas.contains_key(name), "{name} is referred to and not there");
     }
 }
+
+#[test]
+fn numbers_headers_and_tokens_are_described_as_they_are_taken() {
+    let api = description();
+    let schemas = &api["components"]["schemas"];
+    assert_eq!(schemas["ApplyRequest"]["properties"]["base_epoch"]["maximum"], u64::MAX);
+    assert_eq!(schemas["BatchOp"]["properties"]["by"]["format"], "int64");
+    let parameters = &api["paths"]["/v1/kv64/{key}"]["put"]["parameters"];
+    assert_eq!(parameters[0]["name"], "key");
+    assert!(!parameters.to_string().contains("null"), "{parameters}");
+    assert_eq!(api["components"]["securitySchemes"]["token"]["scheme"], "bearer");
+    assert_eq!(api["paths"]["/livez"]["get"]["security"], json!([]));
+}

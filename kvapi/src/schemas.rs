@@ -1,0 +1,24 @@
+//! Kinds of text that several calls take, for the description of the API alone. Nothing is parsed by these.
+
+use utoipa::ToSchema;
+
+/// The name of a node or a token.
+#[derive(Debug, ToSchema)]
+#[schema(pattern = "^[A-Za-z0-9._-]+$", min_length = 1, max_length = 64)]
+pub struct Name(pub String);
+
+/// Bytes in base64 of either alphabet, with or without padding. A blank stands for `+`.
+#[derive(Debug, ToSchema)]
+#[schema(pattern = "^([A-Za-z0-9+/_ -]{4})*\
+    ([A-Za-z0-9+/_ -][AQgw]={0,2}|[A-Za-z0-9+/_ -]{2}[AEIMQUYcgkosw048]=?)?$")]
+pub struct Base64(pub String);
+
+/// Seconds from 0.001 to ten years, `@` and a time in unix milliseconds, or a word that the call takes.
+#[derive(Debug, ToSchema)]
+#[schema(pattern = r"^([0-9]+\.?[0-9]*|\.[0-9]+|@[0-9]+|keep|none)$")]
+pub struct TimeToLive(pub String);
+
+/// A version in double quotes, as in an `ETag`, or `*` for any.
+#[derive(Debug, ToSchema)]
+#[schema(pattern = r#"^(\*|"(0|[1-9][0-9]{0,19})")$"#)]
+pub struct VersionTag(pub String);
