@@ -121,11 +121,7 @@ pub async fn recover(
     let found = find(service).await?;
     let missing: BTreeSet<String> = found.gone.iter().map(|it| name_of(&found.view, *it)).collect();
     if missing != gone.iter().map(ToString::to_string).collect() {
-        let missing = missing.into_iter().collect::<Vec<_>>().join(", ");
-        let reason = format!(
-            "the nodes that hold lost majorities are not those that were named, but {missing:?}"
-        );
-        return Err(OrderError::Stale(reason));
+        return Err(OrderError::OthersGone { gone: missing.into_iter().collect() });
     }
     if let Some(node) = found.group0 {
         let before = found.view.state.revision;

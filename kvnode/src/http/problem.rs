@@ -220,6 +220,9 @@ pub fn of_order(error: &OrderError, view: Option<&View>) -> Refusal {
         OrderError::NoReplacement { name: _ } => problem(ProblemCode::NoSuchNode),
         OrderError::NoPlan => problem(ProblemCode::NoSuchPlan).with_hint("kvctl migrate ls"),
         OrderError::Stale(_) => problem(ProblemCode::StalePlan).with_hint("kvctl plan show"),
+        OrderError::OthersGone { gone: _ } => {
+            problem(ProblemCode::StalePlan).with_hint("kvctl recover")
+        }
         OrderError::NotUpgraded { nodes: _ } | OrderError::Needed { .. } => {
             problem(ProblemCode::Conflict).with_hint("kvctl status")
         }

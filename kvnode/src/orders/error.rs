@@ -65,6 +65,12 @@ pub enum OrderError {
     /// The plan is not the one that was reviewed.
     #[error("{0}: review the plan again")]
     Stale(String),
+    /// A recovery would give up other nodes than those that were reviewed.
+    #[error("the nodes that hold lost majorities are not those that were named, but {gone:?}")]
+    OthersGone {
+        /// Their names.
+        gone: Vec<String>,
+    },
     /// A value of the order is not legal.
     #[error("{reason}")]
     Malformed {

@@ -5,6 +5,7 @@ use kvapi::{ConditionError, KeyPathError, ProblemCode};
 use kvcore::ClusterId;
 use placement::{Epoch, NodeId, PartitionId};
 
+use super::TestServer;
 use super::fake::{first_view, name};
 use crate::founding::InitError;
 use crate::http::body::BodyError;
@@ -145,4 +146,14 @@ fn every_problem_code_makes_an_answer() {
         let document: serde_json::Value = serde_json::from_slice(answer.body()).unwrap();
         assert_eq!(document["code"], code.as_str());
     }
+}
+
+#[tokio::test]
+async fn a_recovery_that_names_the_wrong_nodes_points_to_recovery_and_not_to_plans() {
+    let server = TestServer::founded().await;
+    let (json, body) = ("Content-Type: application/json\r\n", br#"{"gone":["n1"]}"#);
+    let answer = server.connect().await.ask("POST /v1/admin/recovery", json, body).await;
+    assert_eq!(answer.code(), "stale-plan");
+    let problem: serde_json::Value = serde_json::from_slice(&answer.body).unwrap();
+    assert_eq!(problem["hint"], "kvctl recover");
 }
