@@ -29,6 +29,8 @@ const LOCK_FILE: &str = "LOCK";
 const STORE: &str = "db";
 const FORMAT_FILE: &str = "FORMAT";
 const FORMAT_FILE_UNFINISHED: &str = "FORMAT.tmp";
+/// What a new volume with ext4 comes with.
+const LOST_AND_FOUND: &str = "lost+found";
 const FORMAT_TEXT: &str = "ringkv data directory, format ";
 
 /// Who this node is.
@@ -256,7 +258,7 @@ fn refuse_foreign_files(path: &Path) -> Result<(), OpenError> {
         let name = entry.map_err(io)?.file_name();
         let is_ours =
             name == LOCK_FILE || name == FORMAT_FILE_UNFINISHED || was_begun && name == STORE;
-        if !is_ours {
+        if !is_ours && name != LOST_AND_FOUND {
             let found = name.to_string_lossy().into_owned();
             return Err(OpenError::Foreign { path: path.to_owned(), found });
         }

@@ -180,3 +180,10 @@ fn a_store_is_made_anew_only_where_the_first_start_did_not_finish() {
     fs::write(directory.path().join("FORMAT.tmp"), "").unwrap();
     open(directory.path());
 }
+
+#[test]
+fn the_root_of_a_new_volume_counts_as_empty() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::create_dir(directory.path().join("lost+found")).unwrap();
+    open(directory.path());
+}
