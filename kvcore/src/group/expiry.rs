@@ -35,9 +35,10 @@ pub(crate) struct Expiry {
 }
 
 impl Expiry {
-    /// Something will expire then.
+    /// Something expires then. Clients can name any time, also one before what was removed last.
     pub fn note(&mut self, at_ms: u64) {
         self.next_ms = self.next_ms.min(at_ms);
+        self.removed_ms = self.removed_ms.min(at_ms);
     }
 
     fn is_due(&self, now_ms: u64, now: Time) -> bool {
@@ -57,6 +58,7 @@ impl Expiry {
     fn look(&mut self, now: Time) {
         self.under_way = Some(now);
         self.next_ms = u64::MAX;
+        self.found_ms = 0;
     }
 
     /// The shell has found nothing that expires before then.
@@ -67,7 +69,8 @@ impl Expiry {
 
     /// What was found is removed, as far as it had expired by the partition's clock: it has to be looked again.
     pub fn removed(&mut self, clock_ms: u64) {
-        let removed_ms = self.found_ms.min(clock_ms).max(self.removed_ms);
+        // What was written since the shell looked is not among it.
+        let removed_ms = self.found_ms.min(clock_ms).min(self.next_ms).max(self.removed_ms);
         *self = Self { removed_ms, ..Self::default() };
     }
 
@@ -134,8 +137,8 @@ mod tests {
 
     #[test]
     fn removing_is_late_a_minute_after_the_last_that_was_removed() {
-        let mut expiry = Expiry { found_ms: 500, ..Expiry::default() };
-        assert!(!expiry.is_late(u64::MAX));
+        let mut expiry = Expiry { found_ms: 500, next_ms: u64::MAX, ..Expiry::default() };
+        assert!(!Expiry::default().is_late(u64::MAX));
         expiry.removed(1000);
         assert!(!expiry.is_late(500 + LATE_MS) && expiry.is_late(501 + LATE_MS));
         // After a quiet hour, what expires now has not waited.
@@ -157,5 +160,15 @@ mod tests {
         // An answer that never comes is not waited for for ever.
         expiry.look(now);
         assert!(expiry.is_due(10, now + PATIENCE));
+    }
+
+    #[test]
+    fn the_next_look_begins_no_later_than_what_was_written_during_the_last() {
+        let mut expiry = Expiry::default();
+        expiry.look(Time::from_nanos(1));
+        expiry.note(50);
+        expiry.found_ms = 500;
+        expiry.removed(1000);
+        assert_eq!(expiry.removed_ms, 50);
     }
 }

@@ -110,3 +110,15 @@ fn a_tick_brings_the_clock_of_an_idle_partition_forward() {
     assert_eq!(reply, Reply::Written(WriteOutcome::Ticked));
     assert!(clock(&trio) >= before + 900, "{} {before}", clock(&trio));
 }
+
+#[test]
+fn a_value_that_ends_before_what_was_removed_last_is_removed_too() {
+    let (mut trio, leader) = with_leader(0);
+    write(&mut trio, leader, put("0", 100, None));
+    until_empty(&mut trio, &[leader]);
+    let action =
+        Action::Put { value: "v".into(), content_type: None, lifetime: Lifetime::Until(1) };
+    let past = Write { key: "0".into(), action, condition: Condition::Always, once: None };
+    write(&mut trio, leader, Command::Write(past));
+    until_empty(&mut trio, &[0, 1, 2]);
+}
