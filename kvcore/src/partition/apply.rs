@@ -289,7 +289,7 @@ fn apply_write<R: Records>(
 }
 
 /// Does one write.
-pub(super) fn perform<R: Records>(
+fn perform<R: Records>(
     state: &mut PartitionState,
     records: &mut R,
     write: Write,
@@ -407,20 +407,7 @@ fn perform_all<R: Records>(
     let mut results = Vec::with_capacity(writes.len());
     let mut room = Limits::BATCH_READ_BYTES_MAX;
     for (place, write) in (0..).zip(writes) {
-        let result = match (&write.action, room) {
-            (Action::Read, 0) => WriteResult::Unread,
-            _ => perform(&mut after, &mut staged, write)?,
-        };
-        let result = match result {
-            WriteResult::Read(Some(record)) if record.len() > room => {
-                room = 0;
-                WriteResult::Unread
-            }
-            result => result,
-        };
-        if let WriteResult::Read(Some(record)) = &result {
-            room -= record.len();
-        }
+        let result = perform_within(&mut after, &mut staged, write, &mut room)?;
         if !result.is_success() {
             return Ok(Settled::None { place, result });
         }
@@ -429,6 +416,23 @@ fn perform_all<R: Records>(
     staged.commit();
     *state = after;
     Ok(Settled::All(results))
+}
+
+/// Does one write of a batch whose answer has room for so many more bytes of values.
+pub(super) fn perform_within<R: Records>(
+    state: &mut PartitionState,
+    records: &mut R,
+    write: Write,
+    room: &mut usize,
+) -> Result<WriteResult, R::Error> {
+    if write.action == Action::Read && *room == 0 {
+        return Ok(WriteResult::Unread);
+    }
+    let result = perform(state, records, write)?;
+    let WriteResult::Read(Some(record)) = &result else { return Ok(result) };
+    let fits = record.len() <= *room;
+    *room = room.saturating_sub(record.len());
+    Ok(if fits { result } else { WriteResult::Unread })
 }
 
 /// Stores a record, and keeps the index of what expires.

@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::apply::{PartitionState, Records, WriteOutcome, perform};
-use super::command::Condition;
+use super::apply::{PartitionState, Records, WriteOutcome, perform_within};
+use super::command::{Condition, Limits};
 use super::system::{Due, Ending, Memory, memory_row};
 use super::write::{Action, Once, OnceRefusal, Settled, Write, WriteResult};
 use crate::codec;
@@ -112,10 +112,11 @@ fn read_again<R: Records>(
     writes: &[Write],
 ) -> Result<Settled, R::Error> {
     let Settled::All(mut results) = settled else { return Ok(settled) };
+    let mut room = Limits::BATCH_READ_BYTES_MAX;
     for (result, write) in results.iter_mut().zip(writes) {
         if write.action == Action::Read {
             let read = Write { once: None, condition: Condition::Always, ..write.clone() };
-            *result = perform(state, records, read)?;
+            *result = perform_within(state, records, read, &mut room)?;
         }
     }
     Ok(Settled::All(results))

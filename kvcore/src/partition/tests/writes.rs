@@ -347,6 +347,21 @@ fn a_batch_and_a_write_to_the_key_that_is_called_like_its_tag_may_have_one_name(
     assert_eq!(partition.value("{t}n").as_deref(), Some("1"));
 }
 
+#[test]
+fn a_batch_that_is_sent_again_reads_no_more_than_the_first_time() {
+    let mut partition = Partition::default();
+    partition.write("long", put(&"x".repeat(1 << 20), Lifetime::Unlimited));
+    let reads = vec![Write { once: once("b", 0), ..write("long", Action::Read) }; 40];
+    for repeated in [false, true] {
+        let outcome = partition.apply(Command::Batch(reads.clone()));
+        let WriteOutcome::Settled { settled: Settled::All(results), is_repeat } = outcome else {
+            panic!("it took effect")
+        };
+        let read = results.iter().filter(|result| matches!(result, WriteResult::Read(_))).count();
+        assert_eq!((read, is_repeat), (15, repeated));
+    }
+}
+
 fn any_lifetime() -> impl Strategy<Value = Lifetime> {
     prop_oneof![
         Just(Lifetime::Unlimited),
