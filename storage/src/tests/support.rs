@@ -117,8 +117,14 @@ pub fn wait_until_empty(directory: &Path) {
 
 pub fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
+    let entries = || fs::read_dir(from).unwrap().map(Result::unwrap);
+    let is_manifest =
+        |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with("MANIFEST-");
+    // The manifest first: a compaction may add files to it that were not there when the folder was listed.
+    for manifest in entries().filter(is_manifest) {
+        fs::copy(manifest.path(), to.join(manifest.file_name())).unwrap();
+    }
+    for entry in entries().filter(|entry| !is_manifest(entry)) {
         let target = to.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
             copy_directory(&entry.path(), &target);

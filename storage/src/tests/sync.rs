@@ -46,7 +46,8 @@ fn waiting_requests_share_one_sync_and_writes_do_not_wait_for_it() {
     let thread = SyncThread::spawn_with(
         move || {
             begun.send(()).unwrap();
-            released.recv().unwrap();
+            // With a deadline, or a test that fails would wait for this thread for ever.
+            released.recv_timeout(DEADLINE).unwrap();
             Ok(())
         },
         move |sync| report.send(sync).unwrap(),
