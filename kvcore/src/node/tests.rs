@@ -1,5 +1,7 @@
+mod durable;
 mod expiry;
 mod harness;
+mod reads;
 mod refused;
 
 use std::sync::Arc;

@@ -1,7 +1,12 @@
 //! What leaders of partitions report comes over the network: whatever it says, group 0's leader goes on.
 
-use super::bench::Bench;
+use std::collections::BTreeSet;
+
+use placement::PartitionId;
+
+use super::bench::{Bench, member};
 use crate::ids::LogIndex;
+use crate::{Move, Stage, Standing, Step, Verification, next_advance};
 
 #[test]
 fn no_number_in_a_report_is_too_large() {
@@ -16,5 +21,30 @@ fn no_number_in_a_report_is_too_large() {
         bench.verify();
         bench.publish();
     }
-    assert!(bench.owners.contains(&super::bench::member(4)), "{}", bench.show());
+    assert!(bench.owners.contains(&member(4)), "{}", bench.show());
+}
+
+#[test]
+fn a_comparison_verifies_a_copy_only_if_it_is_recent_and_leaves_nobody_out() {
+    let mut observed = Bench::new(&[1, 2, 3, 4], &[]).observed;
+    let owners = [1, 2, 3].map(member);
+    let (staying, down) = (&owners[..2], &BTreeSet::new());
+    let standing = Standing { owners: &owners, staying, down, grace_over: false, now_ms: 0 };
+    let mut subject = Move::new(PartitionId::new(0), Some(member(4)), Some(member(3)), 0);
+    subject.stage = Stage::Running(Step::CatchingUp);
+    for (watermark, changed_at, asked, verifies) in [
+        (7, 7, [1, 2, 4], true),
+        (8, 7, [1, 2, 4], false),
+        (7, 8, [1, 2, 4], false),
+        (7, 7, [1, 2, 3], false),
+        (7, 7, [1, 3, 4], false),
+    ] {
+        let replicas = asked.map(|it| member(it).replica).into();
+        observed.verification =
+            Some(Verification::Agreed { index: LogIndex(7), digest: 1, replicas });
+        observed.changed_at = LogIndex(changed_at);
+        subject.watermark = Some(LogIndex(watermark));
+        let gate = next_advance(&subject, &observed, &standing).gate;
+        assert_eq!(gate.is_some(), verifies, "{watermark}, {changed_at}, {asked:?}");
+    }
 }

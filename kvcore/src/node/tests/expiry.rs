@@ -122,3 +122,19 @@ fn a_value_that_ends_before_what_was_removed_last_is_removed_too() {
     write(&mut trio, leader, Command::Write(past));
     until_empty(&mut trio, &[0, 1, 2]);
 }
+
+#[test]
+fn a_new_leader_decides_no_condition_before_it_knows_the_time() {
+    let (mut trio, leader) = with_leader(0);
+    write(&mut trio, leader, put("0", 60_000, None));
+    // The others wait a while for its clock.
+    trio.stop((leader + 2) % 3);
+    for number in [leader, (leader + 1) % 3] {
+        trio.restart(number);
+        trio.tell(number, Event::WallClock { unix_ms: 3_600_000 });
+    }
+    let leader = trio.run_until("a leader", |trio| trio.leader(group()));
+    let delete = Command::Delete { key: "0".into(), condition: Condition::Present };
+    let reply = write(&mut trio, leader, delete);
+    assert_eq!(reply, Reply::Written(WriteOutcome::ConditionFailed(None)));
+}

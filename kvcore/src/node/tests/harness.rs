@@ -190,7 +190,8 @@ pub struct Trio {
     pub now: Time,
     replies: BTreeMap<u64, Reply>,
     next_request: u64,
-    settings: Settings,
+    /// What nodes start with.
+    pub settings: Settings,
     /// Raft messages sent so far.
     pub raft_messages: usize,
     /// Messages that were not taken, with who sent them.
@@ -308,6 +309,19 @@ impl Trio {
         for (number, event) in mail {
             self.nodes[number].inbox.push(event);
         }
+    }
+
+    /// Gives one node a turn whose effects are not carried out: its messages are lost, and its sync hangs.
+    pub fn lone_turn(&mut self, number: usize) -> Vec<Effect<u64>> {
+        let (node, mut effects) = (&mut self.nodes[number], Vec::new());
+        let turn = node.core.turn(self.now, &mut node.inbox, &mut node.store, &mut effects);
+        turn.expect("memory does not fail");
+        effects
+    }
+
+    /// What a node's disk says of its replica of a group.
+    pub fn record_mut(&mut self, number: usize, group: GroupId) -> &mut ReplicaRecord {
+        self.nodes[number].store.replicas.get_mut(&group).expect("it has a replica")
     }
 
     /// Gives a node a turn that ends it.

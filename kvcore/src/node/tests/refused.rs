@@ -7,25 +7,25 @@ use placement::{Change, Weight};
 use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use super::harness::{Trio, node_id};
-use super::{group, with_leader, write};
-use crate::cluster::{ClusterCommand, PlanProposal};
+use super::{group, order_scrub, with_leader, write};
+use crate::cluster::{ClusterCommand, Departure, PlanProposal};
 use crate::codec;
 use crate::configuration::Configuration;
 use crate::event::{Event, Reply};
-use crate::ids::{GroupId, SnapshotId, Version};
+use crate::ids::{GroupId, LogIndex, Revision, SnapshotId, Version};
 use crate::message::{GroupHeartbeat, Implausible, LedPartitions, NodeHeartbeat, PeerMessage};
 use crate::partition::PartitionState;
 use crate::snapshot::SnapshotManifest;
 use crate::time::Time;
 
-fn message(kind: MessageType, change: impl FnOnce(&mut Message)) -> Message {
+pub(super) fn message(kind: MessageType, change: impl FnOnce(&mut Message)) -> Message {
     let mut message = Message::default();
     message.set_msg_type(kind);
     change(&mut message);
     message
 }
 
-fn entry(index: u64, term: u64, data: &[u8]) -> Entry {
+pub(super) fn entry(index: u64, term: u64, data: &[u8]) -> Entry {
     Entry { index, term, data: data.to_vec().into(), ..Entry::default() }
 }
 
@@ -240,4 +240,46 @@ fn group_0s_leader_takes_any_number_in_a_heartbeat() {
         let plan = trio.view(leader).last_plan()?;
         matches!(plan.phase, Phase::Finished { .. }).then_some(())
     });
+}
+
+#[test]
+fn an_owner_is_not_destroyed_on_order() {
+    let (mut trio, leader) = with_leader(0);
+    let follower = (leader + 1) % 3;
+    let here = trio.summary(follower, group()).expect("it runs");
+    let order = PeerMessage::Destroy { group: group(), replica: here.replica, index: here.last };
+    trio.deliver(follower, leader, order);
+    trio.step();
+    assert!(trio.summary(follower, group()).is_some());
+}
+
+#[test]
+fn a_node_that_was_given_up_deposes_no_leader() {
+    let (mut trio, leader) = with_leader(0);
+    let lost = (leader + 1) % 3;
+    let mut view = (**trio.view(leader)).clone();
+    let name = view.nodes[&node_id(lost)].registration.name.clone();
+    view.departed.insert(node_id(lost), Departure { name, is_lost: true, epoch: view.epoch() });
+    view.revision = Revision(1000);
+    trio.tell(leader, Event::AdoptView(Arc::new(view)));
+    let heartbeat = message(MessageType::MsgHeartbeat, |it| it.term = 99);
+    deliver(&mut trio, group(), lost, leader, heartbeat);
+    assert_eq!(trio.leader(group()), Some(leader));
+}
+
+#[test]
+fn late_answers_to_an_earlier_comparison_do_not_count() {
+    let (mut trio, leader) = with_leader(0);
+    let summary = |trio: &Trio, number| trio.summary(number, group()).expect("it runs");
+    order_scrub(&mut trio);
+    for _ in 0..300 {
+        for from in (0..3).filter(|it| *it != leader) {
+            let (replica, index) = (summary(&trio, from).replica, LogIndex(1));
+            let late = PeerMessage::Digest { group: group(), replica, index, digest: None };
+            trio.deliver(leader, from, late);
+        }
+        trio.step();
+    }
+    let compared = summary(&trio, leader).compared;
+    assert!(compared.at_ms > 0 && !compared.differ, "{compared:?}");
 }

@@ -10,8 +10,8 @@ use super::{delete, put as put_if};
 use crate::ids::Version;
 use crate::partition::system::Due;
 use crate::partition::{
-    Action, Change, Command, Condition, EVENTS_MAX, KeyEvent, Lifetime, PartitionState, Record,
-    RecordMap, Settled, WriteOutcome, WriteResult,
+    Action, Change, Command, Condition, EVENTS_MAX, KeyEvent, Lifetime, Outlook, PartitionState,
+    Record, RecordMap, Settled, WriteOutcome, WriteResult,
 };
 
 #[derive(Default)]
@@ -112,6 +112,18 @@ fn events_go_once_nobody_asks_for_them_any_more() {
         partition.apply(Command::ForgetEvents);
     }
     assert!(partition.rows.system.is_empty(), "{} are left", partition.rows.system.len());
+}
+
+#[test]
+fn what_happened_while_nobody_watched_is_known_to_be_missing() {
+    let mut partition = Partition::default();
+    partition.keep(1000);
+    let told = partition.state.version;
+    partition.state.advance_clock(1000);
+    partition.apply(Command::ForgetEvents);
+    partition.apply(put_if("unseen", Condition::Always));
+    partition.keep(1000);
+    assert_eq!(partition.state.outlook(told, partition.state.version), Outlook::Gone);
 }
 
 proptest! {

@@ -362,6 +362,30 @@ fn a_batch_that_is_sent_again_reads_no_more_than_the_first_time() {
     }
 }
 
+#[test]
+fn a_write_with_another_condition_is_no_repetition() {
+    let mut partition = Partition::default();
+    let named = |condition| {
+        Command::Write(Write { once: once("c", 0), condition, ..write("n", increment(1)) })
+    };
+    partition.apply(named(Condition::Absent));
+    let refused = WriteOutcome::NotTaken(OnceRefusal::OtherWrite);
+    assert_eq!(partition.apply(named(Condition::Present)), refused);
+}
+
+#[test]
+fn a_name_that_is_used_anew_is_not_forgotten_with_its_first_write() {
+    let mut partition = Partition::default();
+    let count =
+        |taken_ms| Command::Write(Write { once: once("c", taken_ms), ..write("n", increment(1)) });
+    partition.apply(count(0));
+    let (due, _) = partition.rows.expired(0, 1000, 10);
+    partition.at(1000).apply(count(1000));
+    partition.apply(Command::Expire { due });
+    partition.apply(count(1000));
+    assert_eq!(partition.value("n").as_deref(), Some("2"));
+}
+
 fn any_lifetime() -> impl Strategy<Value = Lifetime> {
     prop_oneof![
         Just(Lifetime::Unlimited),

@@ -1,0 +1,152 @@
+//! What must be on disk, and what waits until it is. Random crashes seldom hit these moments.
+
+use std::sync::Arc;
+
+use protobuf::Message as _;
+use raft::eraftpb::{
+    ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType,
+};
+
+use super::harness::{Trio, node_id};
+use super::refused::{entry, message};
+use super::{group, with_leader};
+use crate::cluster::{AccessToken, AccessTokenId, Scopes};
+use crate::event::{Effect, Event};
+use crate::group::{GroupSummary, Role};
+use crate::ids::Revision;
+use crate::message::PeerMessage;
+
+/// A follower that hears nothing but what a test tells it.
+struct Follower {
+    trio: Trio,
+    number: usize,
+    leader: usize,
+    /// As it was at the beginning.
+    was: GroupSummary,
+}
+
+impl Follower {
+    fn new() -> Self {
+        let (mut trio, leader) = with_leader(0);
+        (0..50).for_each(|_| trio.step());
+        let number = (leader + 1) % 3;
+        trio.lone_turn(number);
+        let was = trio.summary(number, group()).expect("it runs");
+        Self { trio, number, leader, was }
+    }
+
+    fn summary(&self) -> Option<GroupSummary> {
+        self.trio.summary(self.number, group())
+    }
+
+    fn tell(&mut self, event: Event<u64>) -> Vec<Effect<u64>> {
+        self.trio.tell(self.number, event);
+        self.trio.lone_turn(self.number)
+    }
+
+    /// A message of the leader's that goes on from where the log ended at the beginning.
+    fn hear(&mut self, mut message: Message) -> Vec<Effect<u64>> {
+        let leader = self.trio.summary(self.leader, group()).expect("it runs");
+        (message.from, message.to) = (leader.replica.get(), self.was.replica.get());
+        (message.index, message.log_term) = (self.was.last.get(), self.was.last_term.get());
+        message.term = message.term.max(self.was.term.get());
+        let messages = vec![PeerMessage::Raft { group: group(), message }];
+        self.tell(Event::Peer { from: node_id(self.leader), messages })
+    }
+
+    /// So many empty entries of a term.
+    fn append(&mut self, count: u64, term: u64) -> Vec<Effect<u64>> {
+        let entries = (1..=count).map(|it| entry(self.was.last.get() + it, term, b"")).collect();
+        self.hear(message(MessageType::MsgAppend, |it| (it.term, it.entries) = (term, entries)))
+    }
+
+    fn ticks(&mut self, count: usize) -> Vec<Effect<u64>> {
+        let tick = |_| {
+            self.trio.now = self.trio.now + self.trio.settings.tick;
+            self.trio.lone_turn(self.number)
+        };
+        (0..count).flat_map(tick).collect()
+    }
+
+    /// Completes the last sync that these effects ask for.
+    fn sync(&mut self, effects: &[Effect<u64>]) -> Vec<Effect<u64>> {
+        let last = effects.iter().rfind(|it| matches!(it, Effect::Sync { .. }));
+        let Some(&Effect::Sync { sync }) = last else { panic!("no sync was asked for") };
+        self.tell(Event::Synced { sync })
+    }
+
+    fn restart(&mut self) {
+        self.trio.restart(self.number);
+    }
+}
+
+fn sends(effects: &[Effect<u64>], kind: MessageType) -> bool {
+    effects.iter().any(|effect| {
+        let Effect::Send { message: PeerMessage::Raft { message, .. }, .. } = effect else {
+            return false;
+        };
+        message.get_msg_type() == kind
+    })
+}
+
+#[test]
+fn a_sole_voter_sends_its_learners_nothing_before_its_vote_is_durable() {
+    let mut voter = Follower::new();
+    let configuration = &mut voter.trio.record_mut(voter.number, group()).configuration;
+    (configuration.voters, configuration.learners) =
+        configuration.voters.iter().partition(|it| **it == voter.was.replica);
+    voter.restart();
+    let effects = voter.ticks(20);
+    assert_eq!(voter.summary().unwrap().role, Role::Leader);
+    assert!(!sends(&effects, MessageType::MsgAppend));
+    // A disk that hangs for so long mutes the leader until the turn after it is back.
+    voter.sync(&effects);
+    assert!(sends(&voter.ticks(3), MessageType::MsgHeartbeat));
+}
+
+#[test]
+fn entries_that_were_overwritten_do_not_come_back_with_a_restart() {
+    let mut follower = Follower::new();
+    follower.append(3, 8);
+    follower.append(1, 9);
+    follower.restart();
+    assert_eq!(follower.summary().unwrap().last, follower.was.last.next());
+}
+
+#[test]
+fn a_replica_that_was_removed_stays_so_although_the_view_still_names_it() {
+    let mut follower = Follower::new();
+    let GroupSummary { replica, last, term, .. } = follower.was;
+    let mut remove = ConfChangeSingle { node_id: replica.get(), ..ConfChangeSingle::default() };
+    remove.set_change_type(ConfChangeType::RemoveNode);
+    let change = ConfChangeV2 { changes: vec![remove].into(), ..ConfChangeV2::default() };
+    let change = entry(last.get() + 1, term.get(), &change.write_to_bytes().unwrap());
+    let change = Entry { entry_type: EntryType::EntryConfChangeV2, ..change };
+    let effects = follower.hear(message(MessageType::MsgAppend, |it| {
+        (it.commit, it.entries) = (change.index, vec![change].into());
+    }));
+    follower.sync(&effects);
+    follower.ticks(2);
+    assert!(follower.summary().is_none());
+    follower.restart();
+    assert!(follower.summary().is_none());
+    follower.ticks(2);
+    assert!(follower.summary().is_none());
+}
+
+#[test]
+fn a_token_that_was_just_revoked_is_not_valid_again_after_a_restart() {
+    let mut follower = Follower::new();
+    // So long after the last view, any view is written.
+    follower.ticks(10);
+    let mut revoked = (**follower.trio.view(follower.number)).clone();
+    let (mut granted, scopes) = (revoked.clone(), Scopes::default());
+    let token = AccessToken { name: "t".to_owned(), hash: [0; 32], scopes, expires_at_ms: None };
+    granted.access_tokens.by_id.insert(AccessTokenId(1), token);
+    (granted.revision, revoked.revision) = (Revision(1000), Revision(1001));
+    for view in [granted, revoked] {
+        follower.tell(Event::AdoptView(Arc::new(view)));
+    }
+    follower.restart();
+    assert_eq!(follower.trio.view(follower.number).revision, Revision(1001));
+}

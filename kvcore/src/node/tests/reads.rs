@@ -1,0 +1,54 @@
+//! When a lease ends early, and what reads wait for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::harness::{Trio, node_id};
+use super::{PARTITION, group, put, with_leader, without};
+use crate::event::{Event, Reply};
+
+fn read(trio: &mut Trio, number: usize) {
+    let reply = trio.ask(number, |reply| Event::Read { partition: PARTITION, reply });
+    assert_eq!(reply, Reply::Readable);
+}
+
+fn is_gate_open(trio: &Trio, number: usize) -> bool {
+    trio.gate(number, group()).arrive(trio.now, Duration::ZERO).is_some()
+}
+
+#[test]
+fn a_lease_ends_when_the_voters_change() {
+    let (mut trio, leader) = with_leader(0);
+    let view = without(trio.view(leader), node_id((leader + 1) % 3));
+    trio.tell(leader, Event::AdoptView(Arc::new(view)));
+    for _ in 0..300 {
+        let was_open = is_gate_open(&trio, leader);
+        trio.tell(leader, Event::RenewLease { partition: PARTITION });
+        trio.step();
+        if trio.summary(leader, group()).expect("it runs").configuration.is_joint() {
+            assert_eq!((was_open, is_gate_open(&trio, leader)), (true, false));
+            return;
+        }
+    }
+    panic!("the voters did not change");
+}
+
+#[test]
+fn no_read_passes_what_is_committed_and_not_applied_yet() {
+    let (mut trio, _) = with_leader(0);
+    // One entry is applied in a turn.
+    (trio.settings.entry_bytes_max, trio.settings.turn_bytes_max) = (1, 1);
+    (0..3).for_each(|number| trio.restart(number));
+    let leader = trio.run_until("a leader", |trio| trio.leader(group()));
+    read(&mut trio, leader);
+    for _ in 0..20 {
+        let command = put("k", "v");
+        trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
+    }
+    let behind = trio.run_until("a backlog", |trio| {
+        trio.summary(leader, group()).filter(|it| it.applied.get() + 10 < it.commit.get())
+    });
+    assert!(!is_gate_open(&trio, leader));
+    read(&mut trio, leader);
+    assert!(trio.applied(leader, group()) >= behind.commit);
+}
