@@ -179,4 +179,16 @@ mod tests {
         let again = findings(Arc::new(View::new(Arc::new(state))), &reports);
         assert!(again.partitions.is_empty(), "{:?}", again.partitions);
     }
+
+    #[test]
+    fn a_log_of_a_later_term_is_newer_than_a_longer_one() {
+        let view = first_view();
+        let mut reports = reports(&view, &[]);
+        for (report, (term, last)) in reports.values_mut().zip([(3, 11), (3, 10), (2, 99)]) {
+            let raft = &mut report.replicas[0].raft;
+            (raft.last, raft.last_term) = (last, term);
+        }
+        let newest = newest_replica(&view, &reports, PartitionId::new(0)).unwrap();
+        assert_eq!(newest.node, NodeId::from_u128(1));
+    }
 }

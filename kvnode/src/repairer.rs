@@ -145,3 +145,23 @@ fn change(view: &View, node: NodeId) -> Change {
         None => Change::Remove(node),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use kvcore::cluster::Health;
+
+    use super::*;
+    use crate::http::tests::fake::first_view;
+
+    #[test]
+    fn a_node_that_was_back_is_down_since_it_failed_again() {
+        let (mut state, node) = ((*first_view().state).clone(), NodeId::from_u128(2));
+        let (mut since, mut now) = (BTreeMap::new(), Instant::now());
+        for health in [Health::Down, Health::Up, Health::Down, Health::Down] {
+            now += LOOK_EVERY;
+            state.nodes.get_mut(&node).unwrap().health = health;
+            note_who_is_down(&mut since, &state, now, |_| true);
+        }
+        assert_eq!(since, BTreeMap::from([(node, now - LOOK_EVERY)]));
+    }
+}

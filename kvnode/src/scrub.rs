@@ -134,3 +134,23 @@ fn copies_to_replace(
     }
     Ok(wanted)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::tests::fake::{first_view, reports};
+
+    #[test]
+    fn all_copies_but_the_last_can_be_replaced() {
+        let (view, [one, two, three]) = (first_view(), [1, 2, 3].map(NodeId::from_u128));
+        let mut reports = reports(&view, &[]);
+        for report in reports.values_mut() {
+            let alike = vec![vec![one, two], vec![three]];
+            report.replicas[0].raft.difference = Some(Difference { range: String::new(), alike });
+        }
+        let most = copies_to_replace(&view, &reports, &[one, two].into()).unwrap();
+        assert!(most.into_keys().eq([one, two]));
+        let all = copies_to_replace(&view, &reports, &[one, two, three].into());
+        assert!(matches!(all, Err(OrderError::Malformed { .. })), "{all:?}");
+    }
+}

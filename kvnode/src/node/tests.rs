@@ -2,6 +2,7 @@
 
 mod copies;
 mod plans;
+mod reads;
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -268,3 +268,36 @@ fn nonsense() -> Reply {
     tracing::error!("a command of a Redis client came back with an outcome that makes no sense");
     Reply::error("outcome unknown: the command came back with one that makes no sense")
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use kvcore::cluster::{AccessToken, AccessTokenId, Scopes};
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::http::HttpLimits;
+    use crate::http::tests::fake::{Fake, first_view};
+    use crate::metrics::Metrics;
+    use crate::view::View;
+
+    #[tokio::test]
+    async fn keys_are_set_together_only_if_the_token_allows_each() {
+        let scopes = Scopes { write: vec!["{t}a".into()], ..Scopes::default() };
+        let token =
+            AccessToken { name: "a".to_owned(), hash: [0; 32], scopes, expires_at_ms: None };
+        let mut state = (*first_view().state).clone();
+        state.access_tokens.by_id.insert(AccessTokenId(1), token);
+        let caller = Caller::Holder(Arc::new(View::new(Arc::new(state))), AccessTokenId(1));
+        let (_stop, stopping) = watch::channel(false);
+        let (fake, metrics) = (Arc::new(Fake::founded()), Arc::new(Metrics::new()));
+        let app = App::new(fake, HttpLimits::default(), metrics, stopping);
+        for (second, is_allowed) in [("{t}a2", true), ("{t}b", false)] {
+            let pairs = vec![("{t}a1".into(), "v".into()), (second.into(), "v".into())];
+            let reply =
+                Keys::new(&app, &caller).together(Together { pairs, only_new: false }).await;
+            assert_eq!(reply.is_ok(), is_allowed, "{second}: {reply:?}");
+        }
+    }
+}

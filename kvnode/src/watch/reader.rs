@@ -174,6 +174,8 @@ fn size_of(event: &KeyEvent) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::http::tests::fake::first_view;
+    use crate::watch::token::History;
 
     fn event(version: u64, key: &[u8]) -> Arc<KeyEvent> {
         let key = Bytes::copy_from_slice(key);
@@ -188,6 +190,7 @@ mod tests {
         for version in 1..1000 {
             reader.tell(partition, &[event(version, &long)], || (version - 1).to_string().into());
         }
+        assert!(reader.waiting().is_over);
         let (mut last, mut token) = (0, None);
         while let Some(notice) = reader.next().await {
             match notice {
@@ -208,5 +211,16 @@ mod tests {
         reader.tell(partition, &events, || "".into());
         let told = reader.next().await;
         assert_eq!(told, Some(Notice::Event { partition, event: event(7, b"a7") }));
+    }
+
+    #[test]
+    fn there_is_no_token_until_this_node_is_as_far_as_the_watcher() {
+        let (first, history) = (PartitionId::new(0), History::of(&first_view()));
+        let reader = Reader::new(Interest::default(), BTreeMap::from([(first, Version(5))]));
+        for (head, tokens) in [(4, 0), (5, 1)] {
+            let heads = Position { history, first, versions: vec![Version(head)] };
+            reader.progress(true, &heads, || heads.encode().into());
+            assert_eq!(reader.waiting().notices.len(), tokens, "at version {head}");
+        }
     }
 }

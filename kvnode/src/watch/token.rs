@@ -102,7 +102,11 @@ fn take(bytes: &mut &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use kvcore::cluster::refounded;
+    use placement::NodeId;
+
     use super::*;
+    use crate::http::tests::fake::first_view;
 
     #[test]
     fn a_token_comes_back_as_it_was_and_nothing_else_is_one() {
@@ -114,5 +118,12 @@ mod tests {
         for broken in [&token[1..], &token[..token.len() - 1], &token.replace('A', "B"), "", "x"] {
             assert_eq!(Position::decode(broken), None, "{broken}");
         }
+    }
+
+    #[test]
+    fn a_recovery_begins_another_history() {
+        let (view, gone) = (first_view(), [2, 3].map(NodeId::from_u128).into());
+        let recovered = refounded(&view.state, NodeId::from_u128(1), &gone, 0);
+        assert_ne!(History::of(&View::new(recovered.into())), History::of(&view));
     }
 }

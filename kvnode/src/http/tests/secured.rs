@@ -8,7 +8,8 @@ use bytes::Bytes;
 use kvapi::stream::Stream;
 use kvapi::token::Token;
 use kvapi::{ClientCredentials, Security};
-use kvcore::cluster::{AccessToken, AccessTokenId, Scopes};
+use kvcore::Revision;
+use kvcore::cluster::{AccessToken, AccessTokenId, AccessTokens, Scopes};
 use rustls::crypto::ring::default_provider;
 use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1};
 use rustls::pki_types::pem::PemObject;
@@ -20,7 +21,7 @@ use tokio_rustls::TlsConnector;
 
 use super::TestServer;
 use super::fake::{Fake, first_view};
-use crate::http::{AuditLog, HttpLimits, HttpSecurity};
+use crate::http::{AuditLog, Caller, HttpLimits, HttpSecurity, Need};
 use crate::security::tests::Authority;
 
 /// A server with credentials, and a token of each kind.
@@ -64,10 +65,23 @@ impl Secured {
         Self { server, authority, tokens }
     }
 
+    /// Puts a view with other tokens in force.
+    fn change_tokens(&self, change: impl FnOnce(&mut AccessTokens)) {
+        let mut state = (*self.server.app.service().view().unwrap().state).clone();
+        change(&mut state.access_tokens);
+        state.revision = Revision(state.revision.get() + 1);
+        self.server.fake.publish_state(Arc::new(state));
+    }
+
     async fn connect(&self) -> Stream {
+        self.connect_with(None).await
+    }
+
+    async fn connect_with(&self, certificate: Option<(&[u8], &[u8])>) -> Stream {
         let credentials = ClientCredentials {
             authorities: self.authority.certificate.as_bytes(),
-            ..ClientCredentials::default()
+            certificate,
+            token: None,
         };
         let address = self.server.address.to_string();
         let stream = TcpStream::connect(&address).await.unwrap();
@@ -317,5 +331,49 @@ async fn a_page_of_another_site_orders_nothing() {
     ] {
         let answer = ask(host, origin, JSON).await;
         assert!(!answer.contains("foreign-site") && !answer.contains("415"), "{answer}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_id_of_a_token_opens_nothing_without_its_secret() {
+    let mut secured = Secured::start().await;
+    secured.tokens.push(("forged", Token::new(secured.tokens[0].1.id, [99; 32])));
+    assert_eq!(secured.ask(Some("forged"), "GET /v1/ring", "").await.0, 401);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_token_in_a_nodes_files_counts_only_until_the_cluster_has_taken_it_over() {
+    let mut secured = Secured::start().await;
+    let first = Token::new(99, [99; 32]);
+    let file = secured.authority.directory.path().join("n1/admin.token.sha256");
+    std::fs::write(file, first.fingerprint()).unwrap();
+    secured.server.app.credentials().unwrap().renew().unwrap();
+    secured.tokens.push(("first", first));
+    for (is_set_up, status) in [(false, 200), (true, 401)] {
+        secured.change_tokens(|tokens| tokens.is_set_up = is_set_up);
+        assert_eq!(secured.ask(Some("first"), "GET /v1/ring", "").await.0, status);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn who_was_let_in_may_go_on_only_until_the_token_expires() {
+    let secured = Secured::start().await;
+    secured.change_tokens(|tokens| {
+        tokens.by_id.values_mut().for_each(|token| token.expires_at_ms = Some(1000));
+    });
+    let app = &secured.server.app;
+    let caller = Caller::known(app, &secured.tokens[0].1).ok().flatten().unwrap();
+    assert!(caller.may_still(app, Need::Read(b"a/")));
+    secured.server.fake.wait(1000);
+    assert!(!caller.may_still(app, Need::Read(b"a/")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_an_operators_certificate_stands_for_a_token() {
+    let secured = Secured::start().await;
+    for (holder, status) in [("operator", 200), ("node/n2", 401), ("other", 401)] {
+        let (certificate, key) = secured.authority.issue(&format!("ringkv://{holder}"));
+        let stream = secured.connect_with(Some((certificate.as_bytes(), key.as_bytes()))).await;
+        assert_eq!(exchange(stream, "GET /v1/ring", "", "").await.0, status, "{holder}");
     }
 }

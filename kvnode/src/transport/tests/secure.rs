@@ -2,6 +2,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvcore::Revision;
+use kvcore::cluster::Registration;
 use kvcore::message::PeerMessage;
 use placement::NodeName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -15,7 +16,7 @@ use crate::security::Credentials;
 use crate::security::tests::Authority;
 use crate::transport::frame::FrameKind;
 use crate::transport::hello::{Channel, Hello, greeting};
-use crate::transport::{Listener, PeerAnswer, PeerRequest, Peers};
+use crate::transport::{Listener, PeerAnswer, PeerRefusal, PeerRequest, Peers};
 
 /// Node 2, which listens and has credentials.
 struct Secured {
@@ -131,4 +132,17 @@ async fn a_node_that_need_not_be_secure_speaks_to_both_kinds() {
     let peers = Peers::new(member(one, &state).with_credentials(Some(optional)));
     peers.send(plain.local.id(), message());
     wait_for("a plain message", || plain.message_count() == 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_registers_under_no_other_identity_or_name() {
+    let authority = Authority::new();
+    let secured = secured(&authority).await;
+    let peers = Peers::new(secured.one.clone().with_credentials(Some(authority.node("n1"))));
+    let (own, other) = (secured.one.registration(), secured.recorder.local.registration());
+    for (id, name) in [(other.id, &own.name), (own.id, &other.name)] {
+        let forged = Registration { id, name: name.clone(), ..own.clone() };
+        let answer = peers.call(other.id, PeerRequest::Register(forged), soon()).await;
+        assert!(matches!(answer, Ok(PeerAnswer::Refused(PeerRefusal::Malformed))), "{answer:?}");
+    }
 }

@@ -1,0 +1,101 @@
+//! What readers and watchers are shown, on a node that is a cluster by itself.
+
+use bytes::Bytes;
+use kvcore::LogIndex;
+use kvcore::partition::{Action, Command, Condition, Lifetime, Write};
+use tempfile::TempDir;
+
+use super::{Node, PATIENCE, address, config, options, read, ready, wait_for, within, write};
+use crate::clock;
+use crate::watch::{Interest, Notice, Position, Watching};
+
+async fn alone(dir: &TempDir) -> Node {
+    let node = Node::start(config("n1", dir.path())).await.unwrap();
+    node.init(vec![address(&node)], options()).await.unwrap();
+    ready(&[&node]).await;
+    node
+}
+
+/// Writes a key so many times.
+async fn put(node: &Node, key: &'static str, lifetime: Lifetime, times: usize) {
+    let action = Action::Put { value: "v".into(), content_type: None, lifetime };
+    let write = Write { key: key.into(), action, condition: Condition::Always, once: None };
+    node.router().write(Command::Series(vec![write; times]), within(PATIENCE)).await.unwrap();
+}
+
+async fn next(watching: &mut Watching) -> Notice {
+    tokio::time::timeout(PATIENCE, watching.next()).await.unwrap().expect("the watch goes on")
+}
+
+/// The versions that are told before the next event of this key.
+async fn told_before(watching: &mut Watching, key: &str) -> Vec<u64> {
+    let mut versions = Vec::new();
+    loop {
+        match next(watching).await {
+            Notice::Event { event, .. } if event.key == key => return versions,
+            Notice::Event { event, .. } => versions.push(event.version.get()),
+            Notice::Progress(_) => {}
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watcher_that_catches_up_over_several_pages_is_told_each_change_once() {
+    let dir = TempDir::new().unwrap();
+    let node = alone(&dir).await;
+    let watch = async |from| {
+        let interest = Interest { prefix: "{t}".into(), all: false };
+        node.watches().begin(interest, from, within(PATIENCE).deadline).await.unwrap()
+    };
+    let mut early = watch(None).await;
+    let Notice::Progress(token) = next(&mut early).await else { panic!("a token comes first") };
+    for _ in 0..12 {
+        put(&node, "{t}k", Lifetime::Unlimited, 100).await;
+    }
+    write(&node, "{t}before", b"v").await;
+    assert_eq!(told_before(&mut early, "{t}before").await.len(), 1200);
+
+    let mut late = watch(Position::decode(&token)).await;
+    // The second page is read after this.
+    write(&node, "{t}meanwhile", b"v").await;
+    assert_eq!(told_before(&mut late, "{t}meanwhile").await.len(), 1201);
+    write(&node, "{t}after", b"v").await;
+    let again = told_before(&mut late, "{t}after").await;
+    assert!(again.is_empty(), "{again:?}");
+    drop((early, late));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_value_is_absent_once_its_time_is_over_although_nothing_was_logged_since() {
+    let dir = TempDir::new().unwrap();
+    let node = alone(&dir).await;
+    let partition = node.view().load().unwrap().ring.partition_of(b"k");
+    let replica = node.groups().load().of_partition(partition).unwrap().replica.clone().unwrap();
+    // Several times, since the leader may happen to remove it first.
+    for _ in 0..10 {
+        put(&node, "k", Lifetime::Millis(5), 1).await;
+        let over_ms = replica.gate.applied_clock_ms() + 10;
+        wait_for("its time to be over", async || {
+            let now_ms = replica.gate.clock_ms(clock::now());
+            if now_ms >= over_ms { Ok(()) } else { Err(now_ms) }
+        })
+        .await;
+        assert_eq!(read(&node, "k").await, None);
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_as_a_follower_leaves_what_can_expire_to_the_leader() {
+    let dir = TempDir::new().unwrap();
+    let node = alone(&dir).await;
+    let key = Bytes::from("k");
+    let partition = node.view().load().unwrap().ring.partition_of(&key);
+    for (lifetime, is_served) in [(Lifetime::Unlimited, true), (Lifetime::Millis(600_000), false)] {
+        put(&node, "k", lifetime, 1).await;
+        let answer = node.router().store().read_as_follower(partition, &key, LogIndex(0)).await;
+        assert_eq!(answer.is_some(), is_served, "{lifetime:?}");
+    }
+    node.stop().await;
+}
