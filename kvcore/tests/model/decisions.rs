@@ -11,6 +11,7 @@ use migration::{
 };
 use placement::NodeId;
 
+use super::known::Known;
 use super::state::{PARTITION, partition_group};
 use super::{Moves, Rule};
 
@@ -79,7 +80,7 @@ impl Moves {
     #[must_use]
     pub fn group_step(
         &self,
-        view: &ClusterState,
+        view: &Known,
         configuration: &Configuration,
         observed: &Observed,
     ) -> Option<GroupStep> {
@@ -113,13 +114,15 @@ impl Moves {
     #[must_use]
     pub fn may_order(
         &self,
-        view: &ClusterState,
+        view: &Known,
         configuration: &Configuration,
         replica: ReplicaId,
     ) -> bool {
         let condemned = || view.open_moves().filter_map(Move::condemned);
         let is_condemned = || condemned().any(|member| member.replica == replica);
-        view.has_removed(partition_group(), configuration, replica)
+        // `has_removed` asks this too, but of the revision that all shared states have.
+        let is_current = view.revision >= configuration.revision;
+        (is_current && view.has_removed(partition_group(), configuration, replica))
             || (self.lacks(Rule::RemovalIsProven) && is_condemned())
     }
 }

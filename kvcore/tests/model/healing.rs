@@ -3,15 +3,12 @@
 //! The checker itself could not tell: it takes a run that goes in circles for one that has not ended yet. Here each state
 //! has one successor, and the way from any state joins ways that were gone before.
 
-use std::hash::{Hash, Hasher};
-
 use kvcore::configuration::Member;
 use migration::Move;
-use xxhash_rust::xxh3::Xxh3Default;
 
 use super::Moves;
 use super::bounds::Bounds;
-use super::known::{NODES, node_at, place_of};
+use super::known::{NODES, fingerprint, node_at, place_of};
 use super::state::{Action, Life, PARTITION, State};
 
 /// Longer than any way to the end that does not go in circles.
@@ -105,10 +102,4 @@ fn is_settled(state: &State) -> bool {
         && owners.iter().all(is_well)
         && (0..NODES).filter(|it| state.lives(*it) && state.group.replicas[*it].is_some()).count()
             == owners.len()
-}
-
-fn fingerprint(state: &State) -> u64 {
-    let mut hasher = Xxh3Default::new();
-    state.hash(&mut hasher);
-    hasher.finish()
 }

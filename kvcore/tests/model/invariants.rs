@@ -2,8 +2,6 @@
 //!
 //! Not here: what Raft and a partition's state machine answer for (I2 to I5, I13). The simulator holds the core to that.
 
-use std::collections::BTreeSet;
-
 use migration::{Member, Move, Phase, Plan, Step};
 use stateright::Property;
 
@@ -80,16 +78,15 @@ fn leader_has_every_write(state: &State) -> bool {
 fn voters_are_owners_or_sources(state: &State) -> bool {
     let (cluster, now) = (&state.cluster, &state.group.configuration);
     let survivor = cluster.survivor(PARTITION).map(|(survivor, _)| survivor.member);
-    if survivor.is_some() && now.revision < cluster.survivor(PARTITION).expect("it is there").1 {
-        // The replica that is left has yet to hear that it is alone.
+    if state.awaits_survivor() {
         return true;
     }
-    let open = cluster.open_moves().filter(|moved| !moved.stage.is_ended());
-    let sources = open.filter_map(|moved| moved.lose);
-    let owners = cluster.replicas_of(PARTITION).iter().copied();
-    let allowed: BTreeSet<_> =
-        owners.chain(sources).chain(survivor).map(|member| member.replica).collect();
-    now.voters.iter().chain(&now.voters_outgoing).all(|voter| allowed.contains(voter))
+    now.voters.iter().chain(&now.voters_outgoing).all(|voter| {
+        let open = cluster.open_moves().filter(|moved| !moved.stage.is_ended());
+        let sources = open.filter_map(|moved| moved.lose);
+        let owners = cluster.replicas_of(PARTITION).iter().copied();
+        owners.chain(sources).chain(survivor).any(|member| member.replica == *voter)
+    })
 }
 
 /// Whoever votes has a copy, unless its node is lost.
@@ -106,7 +103,7 @@ fn has_data(state: &State, member: &Member) -> bool {
 }
 
 fn are_distinct(members: &[Member]) -> bool {
-    members.iter().map(|member| member.node).collect::<BTreeSet<_>>().len() == members.len()
+    members.iter().all(|one| members.iter().filter(|other| other.node == one.node).count() == 1)
 }
 
 /// Looks at what group 0 has decided: which invariant does that break?
@@ -118,7 +115,7 @@ pub fn audit_plans(state: &State, after: &Known) -> Option<Invariant> {
     let is_one_more = after.history.starts_with(&before.history)
         && added as u64 == gone_up
         && gone_up <= 1
-        && after.check().is_ok();
+        && after.is_consistent();
     if !is_one_more {
         return Some(Invariant::I6);
     }

@@ -1,8 +1,12 @@
 //! Group 0's state in the model: the real one, changed by the real commands.
+//!
+//! Millions of states of the model share some thousand states of group 0. So each of these is kept once, with what commands
+//! make of it: `apply` is a pure function, and need not be asked twice.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{Hash, Hasher};
-use std::sync::Arc;
+use std::sync::Mutex;
 
 use kvcore::cluster::{
     ClusterCommand, ClusterOutcome, ClusterState, Founding, Registration, apply, found,
@@ -32,13 +36,36 @@ pub fn place_of(node: NodeId) -> usize {
     usize::try_from(node.as_u128() - 1).expect("the model has few nodes")
 }
 
+/// The revision of all shared states: newer than any that the model counts up to.
+const ANY_REVISION: Revision = Revision(1 << 30);
+
+/// All cluster states so far, by their digests. They stay until the program ends.
+static SHARED: Mutex<BTreeMap<u64, &Shared>> = Mutex::new(BTreeMap::new());
+
 /// The cluster state at some moment, cheap to copy and to compare.
-#[derive(Clone)]
+#[derive(Clone, Copy)]
 pub struct Known {
-    state: Arc<ClusterState>,
-    /// Of all that decisions depend on. How often group 0 has changed its state is no part of it: states that differ in
-    /// nothing else behave alike.
+    shared: &'static Shared,
+    /// How often group 0 has changed its state. Nothing depends on it but which of two is older.
+    pub revision: Revision,
+}
+
+/// What commands made of a state.
+#[derive(Clone, Copy, Debug)]
+pub struct Applied {
+    /// The state after them.
+    pub after: Known,
+    /// Whether one of them was refused.
+    pub is_refused: bool,
+}
+
+/// A cluster state without the numbers that no decision depends on.
+struct Shared {
+    state: ClusterState,
     digest: u64,
+    is_consistent: bool,
+    /// What became of it, by the digest of the cause.
+    successors: Mutex<BTreeMap<u64, Applied>>,
 }
 
 impl Known {
@@ -55,18 +82,16 @@ impl Known {
             now_ms: 0,
             level: Level::NEWEST,
         };
-        let mut founded = Self::of(found(&founding).expect("three nodes found a cluster"));
+        let mut founded =
+            Self::of(found(&founding).expect("three nodes found a cluster"), Revision(1));
         for spare in COPIES..NODES {
-            founded = founded.after([ClusterCommand::Register(registration(spare))]).0;
+            founded = founded.after(&[ClusterCommand::Register(registration(spare))]).after;
         }
         founded
     }
 
-    /// This state.
-    #[must_use]
-    pub fn of(state: ClusterState) -> Self {
-        let mut plain = state.clone();
-        plain.revision = Revision::default();
+    fn of(mut plain: ClusterState, revision: Revision) -> Self {
+        plain.revision = ANY_REVISION;
         plain.directory_revision = 0;
         for recovery in &mut plain.recoveries {
             recovery.revision = Revision::default();
@@ -79,20 +104,59 @@ impl Known {
             moved.watermark =
                 moved.watermark.filter(|_| moved.stage.step() == Some(Step::CatchingUp));
         }
-        Self { digest: xxh3_64(&codec::encode(&plain)), state: Arc::new(state) }
+        let digest = xxh3_64(&codec::encode(&plain));
+        let mut all = SHARED.lock().expect("nobody panics with it");
+        let shared = all.entry(digest).or_insert_with(|| {
+            let (is_consistent, successors) = (plain.check().is_ok(), Mutex::default());
+            // A clone has no spare capacity.
+            Box::leak(Box::new(Shared { state: plain.clone(), digest, is_consistent, successors }))
+        });
+        Self { shared, revision }
     }
 
-    /// The state after these commands, and what they answered.
+    /// Whether nodes would accept it as a view.
     #[must_use]
-    pub fn after(
+    pub fn is_consistent(&self) -> bool {
+        self.shared.is_consistent
+    }
+
+    /// The state after a change that no command makes.
+    #[must_use]
+    pub fn tampered(&self, change: impl FnOnce(&mut ClusterState)) -> Self {
+        let mut state = self.shared.state.clone();
+        change(&mut state);
+        Self::of(state, self.revision)
+    }
+
+    /// What these commands make of it.
+    #[must_use]
+    pub fn after(&self, commands: &[ClusterCommand]) -> Applied {
+        self.after_those_of(codec::encode(&commands), || commands.to_vec())
+    }
+
+    /// The same for commands that take time to make. They must depend on nothing but this state and `cause`.
+    #[must_use]
+    pub fn after_those_of(
         &self,
-        commands: impl IntoIterator<Item = ClusterCommand>,
-    ) -> (Self, Vec<ClusterOutcome>) {
-        let mut state = ClusterState::clone(&self.state);
-        let revision = Revision(state.revision.get() + 1);
-        let outcomes =
-            commands.into_iter().map(|command| apply(&mut state, revision, command)).collect();
-        (Self::of(state), outcomes)
+        cause: impl Hash,
+        commands: impl FnOnce() -> Vec<ClusterCommand>,
+    ) -> Applied {
+        let mut successors = self.shared.successors.lock().expect("nobody panics with it");
+        let mut applied = *successors.entry(fingerprint(&cause)).or_insert_with(|| {
+            let (commands, mut is_refused) = (commands(), false);
+            if commands.is_empty() {
+                return Applied { after: *self, is_refused };
+            }
+            let after = self.tampered(|state| {
+                for command in commands {
+                    let outcome = apply(state, ANY_REVISION, command);
+                    is_refused |= matches!(outcome, ClusterOutcome::Refused(_));
+                }
+            });
+            Applied { after, is_refused }
+        });
+        applied.after.revision = Revision(self.revision.get() + 1);
+        applied
     }
 }
 
@@ -100,19 +164,19 @@ impl std::ops::Deref for Known {
     type Target = ClusterState;
 
     fn deref(&self) -> &ClusterState {
-        &self.state
+        &self.shared.state
     }
 }
 
 impl PartialEq for Known {
     fn eq(&self, other: &Self) -> bool {
-        self.digest == other.digest
+        self.shared.digest == other.shared.digest
     }
 }
 
 impl Hash for Known {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
-        self.digest.hash(hasher);
+        self.shared.digest.hash(hasher);
     }
 }
 
@@ -149,4 +213,26 @@ pub fn registration(place: usize) -> Registration {
 pub fn spec(place: usize) -> NodeSpec {
     let Registration { id, name, zone, weight, .. } = registration(place);
     NodeSpec { id, name, zone, weight, state: NodeState::Spare }
+}
+
+/// Stands for a value in tables, as the checker's own fingerprints do.
+#[must_use]
+pub fn fingerprint(value: &impl Hash) -> u64 {
+    let mut bytes = Bytes(Vec::with_capacity(512));
+    value.hash(&mut bytes);
+    bytes.finish()
+}
+
+/// Hashes all at once, which is several times as fast as field by field.
+struct Bytes(Vec<u8>);
+
+impl Hasher for Bytes {
+    #[inline]
+    fn write(&mut self, bytes: &[u8]) {
+        self.0.extend_from_slice(bytes);
+    }
+
+    fn finish(&self) -> u64 {
+        xxh3_64(&self.0)
+    }
 }

@@ -8,7 +8,7 @@
 //! - [`known`]: group 0 is a state that commands change one after another; a node may know an older one;
 //! - [`group`]: the partition's Raft group is its configuration, and how much of the log each replica has;
 //! - [`state`]: both together, with the nodes, messages on their way, and all that may happen;
-//! - [`steps`]: what happens then;
+//! - [`steps`] and [`group0`]: what happens then;
 //! - [`decisions`]: what leaders decide, and where a [`Rule`] can be left out;
 //! - [`invariants`]: what must hold, named as in ARCHITECTURE.md;
 //! - [`healing`]: from every state, once nothing fails any more, all plans come to their end;
@@ -23,6 +23,7 @@ pub mod bounds;
 pub mod decisions;
 pub mod explore;
 pub mod group;
+pub mod group0;
 pub mod healing;
 pub mod invariants;
 pub mod known;

@@ -1,7 +1,9 @@
 //! What the model's cluster is at some moment, and what may happen next.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::hash::{Hash, Hasher};
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use kvcore::GroupId;
@@ -117,6 +119,15 @@ impl State {
         }
     }
 
+    /// Whether a recovery was ordered, and the replica that is left has yet to go on alone. Its new id is higher than all
+    /// that were given out before.
+    #[must_use]
+    pub fn awaits_survivor(&self) -> bool {
+        self.cluster.survivor(PARTITION).is_some_and(|(survivor, _)| {
+            self.group.configuration.voters.iter().all(|voter| *voter < survivor.member.replica)
+        })
+    }
+
     /// The group as its leader sees it.
     #[must_use]
     pub fn observed(&self) -> Option<Observed> {
@@ -140,6 +151,23 @@ impl Hash for State {
             (place, voters, voters_outgoing, learners, changed_at).hash(hasher);
             kvcore::codec::encode(observed).hash(hasher);
         }
+    }
+}
+
+/// The state that an action is making. It is copied at the first change: most actions turn out to be impossible before that.
+pub struct Successor<'a>(pub Cow<'a, State>);
+
+impl Deref for Successor<'_> {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.0
+    }
+}
+
+impl DerefMut for Successor<'_> {
+    fn deref_mut(&mut self) -> &mut State {
+        self.0.to_mut()
     }
 }
 

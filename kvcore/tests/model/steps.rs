@@ -1,27 +1,17 @@
 //! What may happen, and what it does.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::Duration;
+use std::borrow::Cow;
 
-use kvcore::cluster::{
-    ClusterCommand, ClusterOutcome, Health, PlanProposal, overdue, rollback_order,
-};
+use kvcore::cluster::ClusterCommand;
 use kvcore::configuration::Member;
-use migration::{
-    Advance, GroupStep, Move, Phase, PlanKind, ReplicaId, Signals, Stage, Step, Transition,
-};
-use placement::{Change, plan};
+use migration::{GroupStep, Move, ReplicaId, Step};
 
 use super::decisions::compares;
 use super::group::Replica;
-use super::invariants::{Invariant, audit_plans};
-use super::known::{Known, NODES, node_at, place_of, registration, spec};
-use super::state::{Action, Deposed, Life, PARTITION, State, partition_group};
+use super::invariants::Invariant;
+use super::known::{NODES, node_at, place_of};
+use super::state::{Action, Deposed, Life, PARTITION, State, Successor, partition_group};
 use super::{Moves, Rule};
-
-/// Whoever has been down for so long is given up.
-const LONG: Duration = Duration::from_secs(24 * 3600);
 
 /// All that may happen, and some that turns out to change nothing.
 pub fn possible(state: &State, actions: &mut Vec<Action>) {
@@ -86,24 +76,25 @@ impl Moves {
     /// The state after an action; none if that changes nothing.
     #[must_use]
     pub fn next(&self, state: &State, action: &Action) -> Option<State> {
-        let mut next = state.clone();
+        let mut next = Successor(Cow::Borrowed(state));
         let is_possible = match action {
             Action::Write(places) => write(&mut next, places),
             Action::Follow(place) => follow(&mut next, *place),
             Action::Copy { place, is_wrong } => copy(&mut next, *place, *is_wrong),
             Action::Elect(place) => state.group.leader.is_none() && elect(&mut next, *place),
             Action::Depose(place) => depose(&mut next, *place),
-            Action::StepDown => next.deposed.take().is_some(),
-            Action::Resign => !state.has_majority() && next.group.leader.take().is_some(),
+            Action::StepDown => state.deposed.is_some() && next.deposed.take().is_some(),
+            Action::Resign => {
+                !state.has_majority()
+                    && state.group.leader.is_some()
+                    && next.group.leader.take().is_some()
+            }
             Action::Stop(place) => stop(&mut next, *place, Life::Down),
             Action::Lose(place) => stop(&mut next, *place, Life::Lost),
-            Action::Start(place) => {
-                next.nodes[*place] = Life::Up;
-                state.nodes[*place] == Life::Down
-            }
+            Action::Start(place) => start(&mut next, *place),
             Action::Judge(place) => self.judge(&mut next, *place),
             Action::FallBehind(place) => fall_behind(&mut next, *place),
-            Action::HearOfGroup0 => next.behind.take().is_some(),
+            Action::HearOfGroup0 => state.behind.is_some() && next.behind.take().is_some(),
             Action::Compare => self.compare(&mut next),
             Action::Reconcile => self.reconcile(&mut next),
             Action::Order { replica, by_deposed } => self.order(&mut next, *replica, *by_deposed),
@@ -118,7 +109,7 @@ impl Moves {
                 }
                 None => false,
             },
-            Action::Forget => next.proposed.take().is_some(),
+            Action::Forget => state.proposed.is_some() && next.proposed.take().is_some(),
             Action::Finish => self.finish(&mut next),
             Action::Replace { old, new } => self.replace(&mut next, *old, *new),
             Action::RollBack => self.roll_back(&mut next),
@@ -136,67 +127,10 @@ impl Moves {
             Action::Recover => self.recover(&mut next),
             Action::GoOnAlone => go_on_alone(&mut next),
         };
-        (is_possible && next != *state).then_some(next)
+        (is_possible && *next != *state).then(|| next.0.into_owned())
     }
 
-    /// Group 0 applies commands. Returns whether that changed anything, and none of them was refused.
-    fn commit(&self, state: &mut State, commands: Vec<ClusterCommand>) -> bool {
-        let commands = match self.lacks(Rule::StepsAreExpected) {
-            true => commands.into_iter().map(|it| expect_nothing(&state.cluster, it)).collect(),
-            false => commands,
-        };
-        let retired = commands.clone();
-        let (mut after, outcomes) = state.cluster.after(commands);
-        if self.lacks(Rule::CopiesComeBack) {
-            after = retire_regardless(&after, &retired);
-        }
-        if self.lacks(Rule::TheLostAreNotWaitedFor) {
-            after = wait_for_the_lost(&after);
-        }
-        if after == state.cluster {
-            return false;
-        }
-        state.broken = audit_plans(state, &after);
-        state.cluster = after;
-        !outcomes.iter().any(|outcome| matches!(outcome, ClusterOutcome::Refused(_)))
-    }
-
-    fn propose(&self, state: &mut State, by_deposed: bool) -> bool {
-        let observed = match by_deposed {
-            true => state.deposed.as_ref().map(|it| it.observed.clone()),
-            false => state.observed(),
-        };
-        let is_full = state.proposed.is_some() && state.left.delays > 0;
-        if is_full || (by_deposed && observed.is_none()) {
-            return false;
-        }
-        let commands = self.commands(&state.cluster, observed.as_ref());
-        if commands.is_empty() {
-            return false;
-        }
-        match state.left.delays.checked_sub(1) {
-            Some(left) => {
-                state.left.delays = left;
-                state.proposed = Some(Arc::new(commands));
-                true
-            }
-            None => {
-                // Some may be refused, since others have changed the state.
-                let _ = self.commit(state, commands);
-                true
-            }
-        }
-    }
-
-    fn judge(&self, state: &mut State, place: usize) -> bool {
-        let node = node_at(place);
-        let Some(record) = state.cluster.nodes.get(&node) else { return false };
-        let health = if state.nodes[place] == Life::Up { Health::Up } else { Health::Down };
-        let is_news = record.health != health;
-        is_news && self.commit(state, vec![ClusterCommand::SetHealth(vec![(node, health)])])
-    }
-
-    fn compare(&self, state: &mut State) -> bool {
+    fn compare(&self, state: &mut Successor<'_>) -> bool {
         let (Some(leader), Some(observed)) = (state.group.leader_place(), state.observed()) else {
             return false;
         };
@@ -210,11 +144,11 @@ impl Moves {
         true
     }
 
-    fn reconcile(&self, state: &mut State) -> bool {
+    fn reconcile(&self, state: &mut Successor<'_>) -> bool {
         let (Some(leader), Some(observed)) = (state.group.leader_place(), state.observed()) else {
             return false;
         };
-        let view = state.view(leader).clone();
+        let view = *state.view(leader);
         let Some(step) = self.group_step(&view, &state.group.configuration, &observed) else {
             return false;
         };
@@ -231,7 +165,7 @@ impl Moves {
         is_changed
     }
 
-    fn order(&self, state: &mut State, replica: Member, by_deposed: bool) -> bool {
+    fn order(&self, state: &mut Successor<'_>, replica: Member, by_deposed: bool) -> bool {
         let (place, configuration) = match (&state.deposed, by_deposed) {
             (Some(deposed), true) => (Some(deposed.place), &deposed.configuration),
             (None, true) => return false,
@@ -258,7 +192,7 @@ impl Moves {
         }
     }
 
-    fn destroy(&self, state: &mut State, replica: Member) -> bool {
+    fn destroy(&self, state: &mut Successor<'_>, replica: Member) -> bool {
         let place = place_of(replica.node);
         if !state.orders.remove(&replica) {
             return false;
@@ -278,109 +212,9 @@ impl Moves {
         }
         true
     }
-
-    /// Group 0's leader finds that nothing of a plan is left to do.
-    fn finish(&self, state: &mut State) -> bool {
-        let owners = state.cluster.replicas_of(PARTITION);
-        let Some(observed) = state.observed() else { return false };
-        let is_healthy = owners.iter().all(|owner| {
-            observed.voters.contains(&owner.replica)
-                && observed.is_close(owner.replica, migration::LAG_MAX)
-        });
-        let is_published = |phase: &Phase| matches!(phase, Phase::Published { .. });
-        let ended = state
-            .cluster
-            .plans
-            .iter()
-            .find(|plan| is_published(&plan.phase) && plan.moves.iter().all(Move::is_over));
-        let Some(plan) = ended.filter(|_| is_healthy && state.behind.is_none()) else {
-            return false;
-        };
-        let (plan, signals) = (plan.id, Signals::default());
-        self.commit(state, vec![ClusterCommand::NoteSignals { plan, signals, at_ms: 0 }])
-    }
-
-    fn replace(&self, state: &mut State, old: usize, new: usize) -> bool {
-        let cluster = &state.cluster;
-        let is_member = |place| cluster.ring.topology().get(node_at(place)).is_some();
-        if !is_member(old) || is_member(new) || !state.lives(new) {
-            return false;
-        }
-        let change = Change::Replace { old: node_at(old), new: spec(new) };
-        self.change(state, vec![change], PlanKind::Changes)
-    }
-
-    /// Applies a plan. Nodes that have left may come again.
-    fn change(&self, state: &mut State, changes: Vec<Change>, kind: PlanKind) -> bool {
-        let rules = state.cluster.settings.rules();
-        let Ok(plan) = plan(&state.cluster.ring, &changes, &rules) else { return false };
-        let order = PlanProposal { kind, ..PlanProposal::of(&plan, 0) };
-        let new = (0..NODES).filter(|place| {
-            let new = node_at(*place);
-            plan.target.snapshot().topology().get(new).is_some()
-        });
-        let mut commands: Vec<_> =
-            new.map(|place| ClusterCommand::Register(registration(place))).collect();
-        if kind == PlanKind::Changes {
-            commands.extend([ClusterCommand::ClearDraft, ClusterCommand::StageAll(changes)]);
-        }
-        commands.push(ClusterCommand::Apply(Box::new(order)));
-        state.left.plans = state.left.plans.saturating_sub(1);
-        self.commit(state, commands)
-    }
-
-    fn roll_back(&self, state: &mut State) -> bool {
-        let last = state.cluster.current_plan().map(|plan| plan.id);
-        let Some(Ok(order)) = last.map(|last| rollback_order(&state.cluster, last, 0)) else {
-            return false;
-        };
-        state.left.plans = state.left.plans.saturating_sub(1);
-        self.commit(state, vec![ClusterCommand::Apply(Box::new(order))])
-    }
-
-    /// The cluster restores the copies of a node, or an operator who can do with fewer has it removed.
-    fn repair(&self, state: &mut State, place: usize) -> bool {
-        let (cluster, node) = (&state.cluster, node_at(place));
-        if cluster.is_down(node) && !cluster.is_needed(node) {
-            return self.commit(state, vec![ClusterCommand::GiveUp(node)]);
-        }
-        let down_for = BTreeMap::from([(node, LONG)]);
-        let Some((gone, Ok(()))) = overdue(cluster, &down_for) else { return false };
-        let is_member = |place: &usize| cluster.ring.topology().get(node_at(*place)).is_some();
-        let mut spares = (0..NODES).filter(|place| !is_member(place) && state.lives(*place));
-        let changes: Vec<Change> = gone
-            .into_iter()
-            .map(|old| match spares.next() {
-                Some(new) => Change::ReplaceLost { old, new: spec(new) },
-                None => Change::Remove(old),
-            })
-            .collect();
-        let restores = changes.iter().all(|change| matches!(change, Change::ReplaceLost { .. }));
-        let kind = if restores { PlanKind::Repair } else { PlanKind::Changes };
-        self.change(state, changes, kind)
-    }
-
-    /// An operator has the partition go on from the newest copy, as `kvctl recover` does.
-    fn recover(&self, state: &mut State) -> bool {
-        let cluster = &state.cluster;
-        if !cluster.without_majority().contains_key(&PARTITION) {
-            return false;
-        }
-        let lost = (0..NODES).filter(|place| state.nodes[*place] == Life::Lost).map(node_at);
-        let gone = lost.filter(|node| cluster.nodes.contains_key(node)).collect();
-        let copies = cluster.copies(PARTITION).into_iter().filter_map(|member| {
-            let replica = state.group.replicas[place_of(member.node)].as_ref()?;
-            let is_there = replica.id == member.replica && state.lives(place_of(member.node));
-            let votes = state.group.configuration.is_voter(replica.id);
-            is_there.then_some((replica.has, votes, replica.id))
-        });
-        let Some((_, _, newest)) = copies.max() else { return false };
-        let survivors = vec![(PARTITION, newest)];
-        self.commit(state, vec![ClusterCommand::Recover { gone, survivors, at_ms: 0 }])
-    }
 }
 
-fn write(state: &mut State, places: &[usize]) -> bool {
+fn write(state: &mut Successor<'_>, places: &[usize]) -> bool {
     let group = &state.group;
     let Some(leader) = group.leader_place().filter(|_| group.is_served()) else { return false };
     let takes_part = |place: &usize| state.lives(*place) && group.member_at(*place).is_some();
@@ -398,8 +232,9 @@ fn write(state: &mut State, places: &[usize]) -> bool {
     true
 }
 
-fn follow(state: &mut State, place: usize) -> bool {
-    let follows = state.lives(place) && state.group.member_at(place).is_some();
+fn follow(state: &mut Successor<'_>, place: usize) -> bool {
+    let lags = state.group.member_at(place).is_some_and(|it| it.has != state.group.last);
+    let follows = lags && state.lives(place);
     if !follows || state.group.leader.is_none() {
         return false;
     }
@@ -407,7 +242,10 @@ fn follow(state: &mut State, place: usize) -> bool {
     true
 }
 
-fn copy(state: &mut State, place: usize, is_wrong: bool) -> bool {
+fn copy(state: &mut Successor<'_>, place: usize, is_wrong: bool) -> bool {
+    if state.group.replicas[place].is_some() {
+        return false;
+    }
     let node = node_at(place);
     let members = &state.group.configuration.members;
     let Some(member) = members.iter().find(|member| member.node == node).copied() else {
@@ -416,10 +254,7 @@ fn copy(state: &mut State, place: usize, is_wrong: bool) -> bool {
     let source = state.group.leader_place().and_then(|it| state.group.replicas[it].as_ref());
     let Some(source) = source else { return false };
     let is_wanted = state.view(place).participants(partition_group()).contains(&member);
-    let may = state.lives(place)
-        && state.group.replicas[place].is_none()
-        && is_wanted
-        && !state.ended.contains(&member.replica);
+    let may = state.lives(place) && is_wanted && !state.ended.contains(&member.replica);
     if may {
         let is_wrong = is_wrong || source.is_wrong;
         state.left.wrong_copies -= u8::from(is_wrong && !source.is_wrong);
@@ -431,7 +266,7 @@ fn copy(state: &mut State, place: usize, is_wrong: bool) -> bool {
 }
 
 /// Whoever is at least as far as a majority may lead.
-fn elect(state: &mut State, place: usize) -> bool {
+fn elect(state: &mut Successor<'_>, place: usize) -> bool {
     let Some(candidate) = state.group.member_at(place).cloned() else { return false };
     let votes =
         |voter: usize, replica: &Replica| state.lives(voter) && replica.has <= candidate.has;
@@ -444,7 +279,7 @@ fn elect(state: &mut State, place: usize) -> bool {
     may
 }
 
-fn depose(state: &mut State, place: usize) -> bool {
+fn depose(state: &mut Successor<'_>, place: usize) -> bool {
     let (Some(leader), Some(observed)) = (state.group.leader_place(), state.observed()) else {
         return false;
     };
@@ -457,7 +292,7 @@ fn depose(state: &mut State, place: usize) -> bool {
     elect(state, place)
 }
 
-fn stop(state: &mut State, place: usize, life: Life) -> bool {
+fn stop(state: &mut Successor<'_>, place: usize, life: Life) -> bool {
     if state.nodes[place] != Life::Up {
         return false;
     }
@@ -477,17 +312,25 @@ fn stop(state: &mut State, place: usize, life: Life) -> bool {
     true
 }
 
-fn fall_behind(state: &mut State, place: usize) -> bool {
+fn start(state: &mut Successor<'_>, place: usize) -> bool {
+    let may = state.nodes[place] == Life::Down;
+    if may {
+        state.nodes[place] = Life::Up;
+    }
+    may
+}
+
+fn fall_behind(state: &mut Successor<'_>, place: usize) -> bool {
     let may = state.behind.is_none() && state.nodes[place] == Life::Up;
     if may {
         state.left.old_views -= 1;
-        state.behind = Some((place, state.cluster.clone()));
+        state.behind = Some((place, state.cluster));
     }
     may
 }
 
 /// A replica that has left the group may hear of it by the log, or never.
-fn end(state: &mut State, place: usize) -> bool {
+fn end(state: &mut Successor<'_>, place: usize) -> bool {
     let Some(here) = &state.group.replicas[place] else { return false };
     let id = here.id;
     let survives =
@@ -499,7 +342,7 @@ fn end(state: &mut State, place: usize) -> bool {
     may
 }
 
-fn end_replica(state: &mut State, place: usize) {
+fn end_replica(state: &mut Successor<'_>, place: usize) {
     let Some(replica) = state.group.replicas[place].take() else { return };
     if is_needed(state, &replica) {
         state.broken = Some(Invariant::I9);
@@ -525,51 +368,15 @@ fn is_needed(state: &State, replica: &Replica) -> bool {
     is_owner || is_member || state.cluster.open_moves().any(needs)
 }
 
-fn go_on_alone(state: &mut State) -> bool {
+fn go_on_alone(state: &mut Successor<'_>) -> bool {
     let Some((survivor, _)) = state.cluster.survivor(PARTITION) else { return false };
     let place = place_of(survivor.member.node);
     let here = state.group.replicas[place].as_ref();
     let knows = state.behind.as_ref().is_none_or(|(behind, _)| *behind != place);
     let may = state.lives(place) && knows && here.is_some_and(|it| it.id == survivor.was);
     if may {
-        state.group.go_on_alone(survivor.member, state.cluster.revision);
+        let revision = state.cluster.revision;
+        state.group.go_on_alone(survivor.member, revision);
     }
     may
-}
-
-/// The command as if it did not say what it was judged by.
-fn expect_nothing(cluster: &Known, command: ClusterCommand) -> ClusterCommand {
-    let ClusterCommand::Advance { moves, at_ms, .. } = command else { return command };
-    let step = |id: migration::MoveId| {
-        cluster.plan(id.plan).and_then(|plan| plan.moves.get(id.number as usize)?.stage.step())
-    };
-    let moves = moves.into_iter().map(|(id, _, advance)| (id, step(id), advance)).collect();
-    ClusterCommand::Advance { epoch: cluster.epoch(), moves, at_ms }
-}
-
-/// The state in which copies were retired that a rollback needs.
-fn retire_regardless(cluster: &Known, commands: &[ClusterCommand]) -> Known {
-    let mut state = kvcore::cluster::ClusterState::clone(cluster);
-    for command in commands {
-        let ClusterCommand::Advance { moves, .. } = command else { continue };
-        for (id, _, advance) in moves {
-            let plan = state.plans.iter_mut().find(|plan| plan.id == id.plan);
-            let Some(moved) = plan.and_then(|plan| plan.move_mut(id.number)) else { continue };
-            if advance.transition == Some(Transition::Retire)
-                && moved.stage == Stage::Running(Step::Serving)
-            {
-                let _ = moved.advance(&Advance::to(Transition::Retire), 0);
-            }
-        }
-    }
-    Known::of(state)
-}
-
-/// The state in which the word of lost nodes is waited for.
-fn wait_for_the_lost(cluster: &Known) -> Known {
-    let mut state = kvcore::cluster::ClusterState::clone(cluster);
-    for moved in state.plans.iter_mut().flat_map(|plan| &mut plan.moves) {
-        moved.lose_is_dead = false;
-    }
-    Known::of(state)
 }

@@ -1,0 +1,234 @@
+//! The steps that change the cluster state: those of group 0's leader, and those of operators.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvcore::cluster::{
+    ClusterCommand, ClusterState, Health, PlanProposal, overdue, rollback_order,
+};
+use migration::{Advance, Move, Phase, PlanKind, Signals, Stage, Step, Transition};
+use placement::{Change, NodeId, plan};
+
+use super::invariants::audit_plans;
+use super::known::{Applied, Known, NODES, node_at, place_of, registration, spec};
+use super::state::{Life, PARTITION, Successor};
+use super::{Moves, Rule};
+
+/// Whoever has been down for so long is given up.
+const LONG: Duration = Duration::from_secs(24 * 3600);
+
+impl Moves {
+    /// Group 0 applies commands. Returns whether that changed anything, and none of them was refused.
+    pub(super) fn commit(&self, state: &mut Successor<'_>, commands: Vec<ClusterCommand>) -> bool {
+        if commands.is_empty() {
+            return false;
+        }
+        let commands = match self.lacks(Rule::StepsAreExpected) {
+            true => commands.into_iter().map(|it| expect_nothing(&state.cluster, it)).collect(),
+            false => commands,
+        };
+        let mut applied = state.cluster.after(&commands);
+        if self.lacks(Rule::CopiesComeBack) {
+            applied.after = applied.after.tampered(|it| retire_regardless(it, &commands));
+        }
+        self.adopt(state, applied)
+    }
+
+    fn adopt(&self, state: &mut Successor<'_>, applied: Applied) -> bool {
+        let Applied { mut after, is_refused } = applied;
+        if after != state.cluster && self.lacks(Rule::TheLostAreNotWaitedFor) {
+            after = after.tampered(wait_for_the_lost);
+        }
+        if after == state.cluster {
+            return false;
+        }
+        state.broken = audit_plans(state, &after);
+        state.cluster = after;
+        !is_refused
+    }
+
+    pub(super) fn propose(&self, state: &mut Successor<'_>, by_deposed: bool) -> bool {
+        let observed = match by_deposed {
+            true => state.deposed.as_ref().map(|it| it.observed.clone()),
+            false => state.observed(),
+        };
+        let is_full = state.proposed.is_some() && state.left.delays > 0;
+        if is_full || (by_deposed && observed.is_none()) {
+            return false;
+        }
+        let commands = self.commands(&state.cluster, observed.as_ref());
+        if commands.is_empty() {
+            return false;
+        }
+        match state.left.delays.checked_sub(1) {
+            Some(left) => {
+                state.left.delays = left;
+                state.proposed = Some(Arc::new(commands));
+                true
+            }
+            None => {
+                // Some may be refused, since others have changed the state.
+                let _ = self.commit(state, commands);
+                true
+            }
+        }
+    }
+
+    pub(super) fn judge(&self, state: &mut Successor<'_>, place: usize) -> bool {
+        let node = node_at(place);
+        let Some(record) = state.cluster.nodes.get(&node) else { return false };
+        let health = if state.nodes[place] == Life::Up { Health::Up } else { Health::Down };
+        let is_news = record.health != health;
+        is_news && self.commit(state, vec![ClusterCommand::SetHealth(vec![(node, health)])])
+    }
+
+    /// Group 0's leader finds that nothing of a plan is left to do.
+    pub(super) fn finish(&self, state: &mut Successor<'_>) -> bool {
+        let is_published = |phase: &Phase| matches!(phase, Phase::Published { .. });
+        let ended = state
+            .cluster
+            .plans
+            .iter()
+            .find(|plan| is_published(&plan.phase) && plan.moves.iter().all(Move::is_over));
+        let Some(plan) = ended.filter(|_| state.behind.is_none()) else { return false };
+        let Some(observed) = state.observed() else { return false };
+        let is_healthy = state.cluster.replicas_of(PARTITION).iter().all(|owner| {
+            observed.voters.contains(&owner.replica)
+                && observed.is_close(owner.replica, migration::LAG_MAX)
+        });
+        let (plan, signals) = (plan.id, Signals::default());
+        is_healthy
+            && self.commit(state, vec![ClusterCommand::NoteSignals { plan, signals, at_ms: 0 }])
+    }
+
+    pub(super) fn replace(&self, state: &mut Successor<'_>, old: usize, new: usize) -> bool {
+        let cluster = &state.cluster;
+        let is_member = |place| cluster.ring.topology().get(node_at(place)).is_some();
+        if !is_member(old) || is_member(new) || !state.lives(new) {
+            return false;
+        }
+        let applied = cluster.after_those_of(("replace", old, new), || {
+            let change = Change::Replace { old: node_at(old), new: spec(new) };
+            commands_of_plan(cluster, vec![change], PlanKind::Changes)
+        });
+        self.begin_plan(state, applied)
+    }
+
+    fn begin_plan(&self, state: &mut Successor<'_>, applied: Applied) -> bool {
+        let begins = !applied.is_refused && self.adopt(state, applied);
+        if begins {
+            state.left.plans = state.left.plans.saturating_sub(1);
+        }
+        begins
+    }
+
+    pub(super) fn roll_back(&self, state: &mut Successor<'_>) -> bool {
+        let cluster = &state.cluster;
+        let applied = cluster.after_those_of("rollback", || {
+            let order =
+                cluster.current_plan().and_then(|it| rollback_order(cluster, it.id, 0).ok());
+            order.map(Box::new).map(ClusterCommand::Apply).into_iter().collect()
+        });
+        self.begin_plan(state, applied)
+    }
+
+    /// The cluster restores the copies of a node, or an operator who can do with fewer has it removed.
+    pub(super) fn repair(&self, state: &mut Successor<'_>, place: usize) -> bool {
+        let (cluster, node) = (&state.cluster, node_at(place));
+        if !cluster.is_down(node) {
+            return false;
+        }
+        if !cluster.is_needed(node) {
+            return self.commit(state, vec![ClusterCommand::GiveUp(node)]);
+        }
+        let lives: [bool; NODES] = std::array::from_fn(|place| state.lives(place));
+        let commands = || commands_of_repair(cluster, node, lives);
+        let applied = cluster.after_those_of(("repair", place, lives), commands);
+        self.begin_plan(state, applied)
+    }
+
+    /// An operator has the partition go on from the newest copy, as `kvctl recover` does.
+    pub(super) fn recover(&self, state: &mut Successor<'_>) -> bool {
+        let cluster = &state.cluster;
+        if !cluster.without_majority().contains_key(&PARTITION) {
+            return false;
+        }
+        let lost = (0..NODES).filter(|place| state.nodes[*place] == Life::Lost).map(node_at);
+        let gone = lost.filter(|node| cluster.nodes.contains_key(node)).collect();
+        let copies = cluster.copies(PARTITION).into_iter().filter_map(|member| {
+            let replica = state.group.replicas[place_of(member.node)].as_ref()?;
+            let is_there = replica.id == member.replica && state.lives(place_of(member.node));
+            let votes = state.group.configuration.is_voter(replica.id);
+            is_there.then_some((replica.has, votes, replica.id))
+        });
+        let Some((_, _, newest)) = copies.max() else { return false };
+        let survivors = vec![(PARTITION, newest)];
+        self.commit(state, vec![ClusterCommand::Recover { gone, survivors, at_ms: 0 }])
+    }
+}
+
+/// What applies a plan, if there is one for these changes. Nodes that have left may come again.
+fn commands_of_plan(cluster: &Known, changes: Vec<Change>, kind: PlanKind) -> Vec<ClusterCommand> {
+    let rules = cluster.settings.rules();
+    let Ok(plan) = plan(&cluster.ring, &changes, &rules) else { return Vec::new() };
+    let order = PlanProposal { kind, ..PlanProposal::of(&plan, 0) };
+    let new = (0..NODES).filter(|place| order.topology.get(node_at(*place)).is_some());
+    let mut commands: Vec<_> =
+        new.map(|place| ClusterCommand::Register(registration(place))).collect();
+    if kind == PlanKind::Changes {
+        commands.extend([ClusterCommand::ClearDraft, ClusterCommand::StageAll(changes)]);
+    }
+    commands.push(ClusterCommand::Apply(Box::new(order)));
+    commands
+}
+
+fn commands_of_repair(cluster: &Known, node: NodeId, lives: [bool; NODES]) -> Vec<ClusterCommand> {
+    let down_for = BTreeMap::from([(node, LONG)]);
+    let Some((gone, Ok(()))) = overdue(cluster, &down_for) else { return Vec::new() };
+    let is_member = |place: &usize| cluster.ring.topology().get(node_at(*place)).is_some();
+    let mut spares = (0..NODES).filter(|place| !is_member(place) && lives[*place]);
+    let changes: Vec<Change> = gone
+        .into_iter()
+        .map(|old| match spares.next() {
+            Some(new) => Change::ReplaceLost { old, new: spec(new) },
+            None => Change::Remove(old),
+        })
+        .collect();
+    let restores = changes.iter().all(|change| matches!(change, Change::ReplaceLost { .. }));
+    let kind = if restores { PlanKind::Repair } else { PlanKind::Changes };
+    commands_of_plan(cluster, changes, kind)
+}
+
+/// The command as if it did not say what it was judged by.
+fn expect_nothing(cluster: &Known, command: ClusterCommand) -> ClusterCommand {
+    let ClusterCommand::Advance { moves, at_ms, .. } = command else { return command };
+    let step = |id: migration::MoveId| {
+        cluster.plan(id.plan).and_then(|plan| plan.moves.get(id.number as usize)?.stage.step())
+    };
+    let moves = moves.into_iter().map(|(id, _, advance)| (id, step(id), advance)).collect();
+    ClusterCommand::Advance { epoch: cluster.epoch(), moves, at_ms }
+}
+
+/// Retires copies that a rollback needs.
+fn retire_regardless(state: &mut ClusterState, commands: &[ClusterCommand]) {
+    for command in commands {
+        let ClusterCommand::Advance { moves, .. } = command else { continue };
+        for (id, _, advance) in moves {
+            let plan = state.plans.iter_mut().find(|plan| plan.id == id.plan);
+            let Some(moved) = plan.and_then(|plan| plan.move_mut(id.number)) else { continue };
+            if advance.transition == Some(Transition::Retire)
+                && moved.stage == Stage::Running(Step::Serving)
+            {
+                let _ = moved.advance(&Advance::to(Transition::Retire), 0);
+            }
+        }
+    }
+}
+
+/// Has moves wait for the word of lost nodes.
+fn wait_for_the_lost(state: &mut ClusterState) {
+    for moved in state.plans.iter_mut().flat_map(|plan| &mut plan.moves) {
+        moved.lose_is_dead = false;
+    }
+}
