@@ -12,7 +12,7 @@ use migration::{Copy, Follower, GroupStep, LogIndex, Observed, ReplicaId, Verifi
 use super::known::{NODES, place_of};
 
 /// Log entries of one write of the model: who lacks one is close enough to take over, who lacks two is not.
-const WRITE_ENTRIES: u64 = migration::LAG_MAX * 3 / 4;
+pub const WRITE_ENTRIES: u64 = migration::LAG_MAX * 3 / 4;
 
 /// A replica as its node's disk has it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -247,7 +247,8 @@ impl Group {
         replica.id = member.replica;
         self.last = replica.has;
         // An operator has been told what may be missing.
-        self.acknowledged = self.acknowledged.min(replica.has);
+        self.acknowledged =
+            self.acknowledged.min(LogIndex(replica.has.get() / WRITE_ENTRIES * WRITE_ENTRIES));
         self.configuration = Configuration {
             changed_at: replica.has,
             revision,

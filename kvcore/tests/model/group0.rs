@@ -45,15 +45,25 @@ impl Moves {
         }
         state.broken = audit_plans(state, &after);
         state.cluster = after;
+        for place in (0..NODES).filter(|place| after.is_barred(node_at(*place))) {
+            if !state.nodes[place].is_over() {
+                state.halt(place, Life::GivenUp);
+            }
+        }
         !is_refused
     }
 
-    pub(super) fn propose(&self, state: &mut Successor<'_>, by_deposed: bool) -> bool {
+    pub(super) fn propose(
+        &self,
+        state: &mut Successor<'_>,
+        by_deposed: bool,
+        is_late: bool,
+    ) -> bool {
         let observed = match by_deposed {
             true => state.deposed.as_ref().map(|it| it.observed.clone()),
             false => state.observed(),
         };
-        let is_full = state.proposed.is_some() && state.left.delays > 0;
+        let is_full = state.proposed.is_some() && is_late;
         if is_full || (by_deposed && observed.is_none()) {
             return false;
         }
@@ -61,18 +71,14 @@ impl Moves {
         if commands.is_empty() {
             return false;
         }
-        match state.left.delays.checked_sub(1) {
-            Some(left) => {
-                state.left.delays = left;
-                state.proposed = Some(Arc::new(commands));
-                true
-            }
-            None => {
-                // Some may be refused, since others have changed the state.
-                let _ = self.commit(state, commands);
-                true
-            }
+        if is_late {
+            state.left.delays -= 1;
+            state.proposed = Some(Arc::new(commands));
+        } else {
+            // Some may be refused, since others have changed the state.
+            let _ = self.commit(state, commands);
         }
+        true
     }
 
     pub(super) fn judge(&self, state: &mut Successor<'_>, place: usize) -> bool {
@@ -148,14 +154,36 @@ impl Moves {
         self.begin_plan(state, applied)
     }
 
-    /// An operator has the partition go on from the newest copy, as `kvctl recover` does.
-    pub(super) fn recover(&self, state: &mut Successor<'_>) -> bool {
+    /// The cluster gives up one node at a time, and that repair waits for all other owners: two that are down take an operator.
+    pub(super) fn remove_all_down(&self, state: &mut Successor<'_>) -> bool {
         let cluster = &state.cluster;
-        if !cluster.without_majority().contains_key(&PARTITION) {
+        let applied = cluster.after_those_of("remove", || {
+            let members = cluster.ring.nodes().iter().map(|node| node.id);
+            let changes: Vec<_> =
+                members.filter(|it| cluster.is_down(*it)).map(Change::Remove).collect();
+            let is_under_way =
+                cluster.plans.iter().any(|it| it.is_moving() && it.lost().count() == changes.len());
+            if changes.len() < 2 || is_under_way {
+                return Vec::new();
+            }
+            commands_of_plan(cluster, changes, PlanKind::Changes)
+        });
+        self.begin_plan(state, applied)
+    }
+
+    /// An operator has the partition go on from the newest copy. Like `kvctl recover`, this goes by the group's own
+    /// configuration, and group 0 may see it otherwise. It can lose writes, so it is no way out while all disks are well.
+    pub(super) fn recover(&self, state: &mut Successor<'_>) -> bool {
+        let (cluster, now) = (&state.cluster, &state.group.configuration);
+        let is_over = |node: NodeId| state.nodes[place_of(node)].is_over();
+        if !state.nodes.contains(&Life::Lost)
+            || now.has_majority(|node| !is_over(node))
+            || state.awaits_survivor()
+        {
             return false;
         }
-        let lost = (0..NODES).filter(|place| state.nodes[*place] == Life::Lost).map(node_at);
-        let gone = lost.filter(|node| cluster.nodes.contains_key(node)).collect();
+        let voters = now.members.iter().filter(|member| now.is_voter(member.replica));
+        let gone = voters.map(|voter| voter.node).filter(|node| is_over(*node)).collect();
         let copies = cluster.copies(PARTITION).into_iter().filter_map(|member| {
             let replica = state.group.replicas[place_of(member.node)].as_ref()?;
             let is_there = replica.id == member.replica && state.lives(place_of(member.node));

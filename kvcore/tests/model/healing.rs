@@ -4,15 +4,17 @@
 //! has one successor, and the way from any state joins ways that were gone before.
 
 use kvcore::configuration::Member;
-use migration::Move;
 
 use super::Moves;
 use super::bounds::Bounds;
-use super::known::{NODES, fingerprint, node_at, place_of};
-use super::state::{Action, Life, PARTITION, State};
+use super::known::{NODES, fingerprint, place_of};
+use super::state::{Action, PARTITION, State};
+use super::steps::addressees;
 
 /// Longer than any way to the end that does not go in circles.
 const STEPS_MAX: usize = 500;
+/// Enough of a way to see what keeps it from its end.
+const STEPS_SHOWN: usize = 60;
 
 impl Moves {
     /// Whether all plans end from here, and the partition serves.
@@ -44,6 +46,17 @@ impl Moves {
         false
     }
 
+    /// The steps that are taken from here where nothing fails, and where they end or have begun to repeat themselves.
+    #[must_use]
+    pub fn healing(&self, state: &State) -> (Vec<Action>, State) {
+        let (mut way, mut now) = (Vec::new(), state.clone());
+        while let Some((action, next)) = self.heal(&now).filter(|_| way.len() < STEPS_SHOWN) {
+            way.push(action);
+            now = next;
+        }
+        (way, now)
+    }
+
     /// What happens next where nothing fails; none if nothing is left to do.
     #[must_use]
     pub fn heal(&self, state: &State) -> Option<(Action, State)> {
@@ -53,18 +66,17 @@ impl Moves {
             replica.map(|replica| replica.has)
         });
         let first = [Action::StepDown, Action::Resign, Action::Forget, Action::HearOfGroup0];
-        let last = [Action::Compare, Action::Reconcile, Action::Propose { by_deposed: false }];
+        let last = [
+            Action::Compare,
+            Action::Reconcile,
+            Action::Propose { by_deposed: false, is_late: false },
+        ];
         let operator = [Action::Finish, Action::EndGrace];
         let nodes = places().flat_map(|it| [Action::Start(it), Action::Judge(it)]);
         let copy = |place| Action::Copy { place, is_wrong: false };
         // Nobody hears by the log that he was removed: that is never to be relied on.
         let replicas = places().flat_map(|it| [Action::Follow(it), copy(it)]);
-        let order = |replica| Action::Order { replica, by_deposed: false };
-        let here = places().filter_map(|place| {
-            let replica = state.group.replicas[place].as_ref()?.id;
-            Some(Member { replica, node: node_at(place) })
-        });
-        let condemned = state.cluster.open_moves().filter_map(Move::condemned);
+        let order = |replica| Action::Order { replica, by_deposed: false, is_late: false };
         let mut actions = (first.into_iter())
             .chain(nodes)
             .chain([Action::GoOnAlone])
@@ -73,10 +85,10 @@ impl Moves {
             .chain(replicas)
             .chain(state.orders.iter().copied().map(Action::Destroy))
             .chain(last)
-            .chain(here.chain(condemned).map(order))
+            .chain(addressees(state).map(order))
             .chain(operator)
             .chain(places().map(Action::Repair))
-            .chain([Action::Recover])
+            .chain([Action::Recover, Action::RemoveAllDown])
             .chain(is_hopeless(state).then_some(Action::Cancel));
         actions.find_map(|action| self.next(state, &action).map(|next| (action, next)))
     }
@@ -84,7 +96,7 @@ impl Moves {
 
 /// Whether a plan leads to a node that was lost before it owned anything.
 fn is_hopeless(state: &State) -> bool {
-    let is_lost = |place: usize| state.nodes[place] == Life::Lost;
+    let is_lost = |place: usize| state.nodes[place].is_over();
     let mut moving = state.cluster.plans.iter().filter(|plan| plan.is_moving());
     moving.any(|plan| plan.topology.nodes().iter().any(|node| is_lost(place_of(node.id))))
 }

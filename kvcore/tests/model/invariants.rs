@@ -7,7 +7,7 @@ use stateright::Property;
 
 use super::Moves;
 use super::known::{Known, place_of};
-use super::state::{Life, PARTITION, State};
+use super::state::{PARTITION, State};
 
 /// An invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -99,7 +99,7 @@ fn voters_have_data(state: &State) -> bool {
 fn has_data(state: &State, member: &Member) -> bool {
     let place = place_of(member.node);
     let here = state.group.replicas[place].as_ref();
-    state.nodes[place] == Life::Lost || here.is_some_and(|here| here.id == member.replica)
+    state.nodes[place].is_over() || here.is_some_and(|here| here.id == member.replica)
 }
 
 fn are_distinct(members: &[Member]) -> bool {

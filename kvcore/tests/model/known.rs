@@ -12,12 +12,14 @@ use kvcore::cluster::{
     ClusterCommand, ClusterOutcome, ClusterState, Founding, Registration, apply, found,
 };
 use kvcore::{ClusterId, Level, Revision, codec};
-use migration::{Gate, LogIndex, Step};
+use migration::Member;
 use placement::{
     NodeId, NodeName, NodeSpec, NodeState, PartitionBits, ReplicationFactor, TokenPolicy, Weight,
     Zone,
 };
 use xxhash_rust::xxh3::xxh3_64;
+
+use super::reductions;
 
 /// Nodes of the model: three found the cluster, the last is a spare.
 pub const NODES: usize = 4;
@@ -92,18 +94,7 @@ impl Known {
 
     fn of(mut plain: ClusterState, revision: Revision) -> Self {
         plain.revision = ANY_REVISION;
-        plain.directory_revision = 0;
-        for recovery in &mut plain.recoveries {
-            recovery.revision = Revision::default();
-        }
-        for moved in plain.plans.iter_mut().flat_map(|plan| &mut plan.moves) {
-            // Whether replicas have agreed counts later on, and not where.
-            let anywhere = |_| Gate { index: LogIndex(0), digest: 0 };
-            moved.gate = moved.gate.map(anywhere);
-            moved.after_swap = moved.after_swap.map(anywhere);
-            moved.watermark =
-                moved.watermark.filter(|_| moved.stage.step() == Some(Step::CatchingUp));
-        }
+        reductions::simplify_cluster(&mut plain);
         let digest = xxh3_64(&codec::encode(&plain));
         let mut all = SHARED.lock().expect("nobody panics with it");
         let shared = all.entry(digest).or_insert_with(|| {
@@ -182,16 +173,24 @@ impl Hash for Known {
 
 impl fmt::Debug for Known {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let moves = self.plans.iter().flat_map(|plan| &plan.moves);
-        formatter
-            .debug_struct("Known")
-            .field("revision", &self.revision)
-            .field("epoch", &self.epoch())
-            .field("owners", &self.replicas[0])
-            .field("plans", &self.plans.iter().map(|plan| plan.phase.name()).collect::<Vec<_>>())
-            .field("moves", &moves.collect::<Vec<_>>())
-            .finish_non_exhaustive()
+        let owners: Vec<String> = self.replicas[0].iter().copied().map(name).collect();
+        write!(formatter, "epoch {}, owners {}", self.epoch(), owners.join(" "))?;
+        for plan in &self.plans {
+            write!(formatter, "\n  plan {}, {:?}, {}", plan.id, plan.kind, plan.phase.name())?;
+            for moved in &plan.moves {
+                let [lose, gain, residue] = [moved.lose, moved.gain, moved.residue]
+                    .map(|it| it.map_or("none".to_owned(), name));
+                write!(formatter, "\n    {lose} -> {gain}, residue {residue}: {:?}", moved.stage)?;
+            }
+        }
+        Ok(())
     }
+}
+
+/// A replica and its place, such as `7@n3`.
+#[must_use]
+pub fn name(member: Member) -> String {
+    format!("{}@n{}", member.replica, place_of(member.node))
 }
 
 /// What the node in a place says of itself.

@@ -9,6 +9,7 @@
 //! - [`group`]: the partition's Raft group is its configuration, and how much of the log each replica has;
 //! - [`state`]: both together, with the nodes, messages on their way, and all that may happen;
 //! - [`steps`] and [`group0`]: what happens then;
+//! - [`reductions`]: what is forgotten of it, and why that hides nothing;
 //! - [`decisions`]: what leaders decide, and where a [`Rule`] can be left out;
 //! - [`invariants`]: what must hold, named as in ARCHITECTURE.md;
 //! - [`healing`]: from every state, once nothing fails any more, all plans come to their end;
@@ -28,6 +29,7 @@ pub mod healing;
 pub mod invariants;
 pub mod known;
 pub mod moves;
+pub mod reductions;
 pub mod state;
 pub mod steps;
 

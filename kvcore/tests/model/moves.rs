@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use stateright::{Model, Property};
 
 use super::bounds::{Bounds, Rule};
+use super::explore::Taken;
 use super::state::{Action, State};
 use super::{invariants, steps};
 
@@ -18,13 +19,15 @@ pub struct Moves {
     pub(super) without: Option<Rule>,
     /// States from which all plans come to their end.
     pub(super) ends_well: Mutex<HashSet<u64>>,
+    /// The rarer steps that were taken so far.
+    pub(super) taken: Mutex<Taken>,
 }
 
 impl Moves {
     /// A model in which this much may happen, with all rules or without one.
     #[must_use]
     pub fn new(bounds: Bounds, without: Option<Rule>) -> Self {
-        Self { bounds, without, ends_well: Mutex::default() }
+        Self { bounds, without, ends_well: Mutex::default(), taken: Mutex::default() }
     }
 
     pub(super) fn lacks(&self, rule: Rule) -> bool {
@@ -48,7 +51,9 @@ impl Model for Moves {
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
-        self.next(state, &action)
+        let next = self.next(state, &action)?;
+        self.taken.lock().expect("nobody panics with it").note(state, &next);
+        Some(next)
     }
 
     fn properties(&self) -> Vec<Property<Self>> {

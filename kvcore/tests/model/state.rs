@@ -15,7 +15,7 @@ use placement::PartitionId;
 use super::bounds::Bounds;
 use super::group::Group;
 use super::invariants::Invariant;
-use super::known::{Known, NODES, node_at};
+use super::known::{Known, NODES};
 
 /// The model's partition.
 pub const PARTITION: PartitionId = PartitionId::new(0);
@@ -35,6 +35,16 @@ pub enum Life {
     Down,
     /// It will not come back.
     Lost,
+    /// Its disk is well, but it is barred: whether it runs makes no difference any more.
+    GivenUp,
+}
+
+impl Life {
+    /// Whether it never takes part again.
+    #[must_use]
+    pub fn is_over(self) -> bool {
+        matches!(self, Self::Lost | Self::GivenUp)
+    }
 }
 
 /// A leader that has yet to hear that another was elected.
@@ -99,9 +109,20 @@ impl State {
     /// Whether a node runs, and others listen to it.
     #[must_use]
     pub fn lives(&self, place: usize) -> bool {
-        self.nodes[place] == Life::Up
-            && !self.cluster.is_barred(node_at(place))
-            && self.deposed.as_ref().is_none_or(|it| it.place != place)
+        self.nodes[place] == Life::Up && self.deposed.as_ref().is_none_or(|it| it.place != place)
+    }
+
+    /// A node does not run any more.
+    pub fn halt(&mut self, place: usize, life: Life) {
+        self.nodes[place] = life;
+        self.deposed.take_if(|it| it.place == place);
+        self.behind.take_if(|(it, _)| *it == place);
+        if self.group.leader_place() == Some(place) {
+            self.group.leader = None;
+        }
+        if life.is_over() {
+            self.group.replicas[place] = None;
+        }
     }
 
     /// Whether the replicas that live are a majority.
@@ -141,7 +162,9 @@ impl Hash for State {
         (&self.left, &self.broken, &self.behind, &self.ordered).hash(hasher);
         if let Some((_, view)) = &self.behind {
             // Of revisions nothing counts but which is older.
-            (view.revision >= self.group.configuration.revision).hash(hasher);
+            let deposed = self.deposed.as_ref().map(|it| it.configuration.revision);
+            let others = [self.cluster.revision, self.group.configuration.revision];
+            others.into_iter().chain(deposed).for_each(|it| (view.revision >= it).hash(hasher));
         }
         if let Some(commands) = &self.proposed {
             kvcore::codec::encode(commands.as_ref()).hash(hasher);
@@ -215,6 +238,8 @@ pub enum Action {
         replica: Member,
         /// Whether the former leader does.
         by_deposed: bool,
+        /// Whether other steps come before it arrives.
+        is_late: bool,
     },
     /// The order arrives.
     Destroy(Member),
@@ -224,6 +249,8 @@ pub enum Action {
     Propose {
         /// Whether the report is a former leader's.
         by_deposed: bool,
+        /// Whether other steps come before it is committed.
+        is_late: bool,
     },
     /// That is committed.
     Commit,
@@ -246,6 +273,8 @@ pub enum Action {
     EndGrace,
     /// A node is given up that has been down for long, and its copy restored elsewhere.
     Repair(usize),
+    /// An operator removes several members that are down, in one plan.
+    RemoveAllDown,
     /// An operator has the partition go on from one replica.
     Recover,
     /// That replica does.

@@ -11,14 +11,14 @@ use super::group::Replica;
 use super::invariants::Invariant;
 use super::known::{NODES, node_at, place_of};
 use super::state::{Action, Deposed, Life, PARTITION, State, Successor, partition_group};
-use super::{Moves, Rule};
+use super::{Moves, Rule, reductions};
 
 /// All that may happen, and some that turns out to change nothing.
 pub fn possible(state: &State, actions: &mut Vec<Action>) {
-    let State { left, group, .. } = state;
-    actions.extend([Action::Compare, Action::Reconcile, Action::Propose { by_deposed: false }]);
+    let left = &state.left;
+    actions.extend([Action::Compare, Action::Reconcile]);
     actions.extend([Action::Finish, Action::EndGrace, Action::Cancel, Action::GoOnAlone]);
-    actions.push(Action::Resign);
+    actions.extend([Action::Resign, Action::Recover]);
     if state.proposed.is_some() {
         actions.extend([Action::Commit, Action::Forget]);
     }
@@ -26,7 +26,7 @@ pub fn possible(state: &State, actions: &mut Vec<Action>) {
         actions.push(Action::HearOfGroup0);
     }
     if state.deposed.is_some() {
-        actions.extend([Action::StepDown, Action::Propose { by_deposed: true }]);
+        actions.push(Action::StepDown);
     }
     if left.writes > 0 {
         actions.extend((0_u8..1 << NODES).map(|set| {
@@ -34,14 +34,12 @@ pub fn possible(state: &State, actions: &mut Vec<Action>) {
         }));
     }
     if left.plans > 0 {
-        actions.push(Action::RollBack);
+        actions.extend([Action::RollBack, Action::RemoveAllDown]);
         let pairs = (0..NODES).flat_map(|old| (0..NODES).map(move |new| (old, new)));
         actions.extend(pairs.map(|(old, new)| Action::Replace { old, new }));
         actions.extend((0..NODES).map(Action::Repair));
     }
-    if state.nodes.contains(&Life::Lost) {
-        actions.push(Action::Recover);
-    }
+
     for place in 0..NODES {
         actions.extend([Action::Follow, Action::Elect, Action::End].map(|act| act(place)));
         actions.extend([Action::Start, Action::Judge].map(|act| act(place)));
@@ -54,22 +52,29 @@ pub fn possible(state: &State, actions: &mut Vec<Action>) {
             (left.depositions, Action::Depose(place)),
         ];
         actions.extend(rarely.into_iter().filter(|(left, _)| *left > 0).map(|(_, action)| action));
-        if let Some(here) = &group.replicas[place] {
-            let replica = Member { replica: here.id, node: node_at(place) };
-            actions.push(Action::Order { replica, by_deposed: false });
-            if state.deposed.is_some() {
-                actions.push(Action::Order { replica, by_deposed: true });
-            }
-        }
     }
-    // Of these, nodes may hold nothing, and have yet to say so.
-    for replica in state.cluster.open_moves().filter_map(Move::condemned) {
-        if group.replicas[place_of(replica.node)].as_ref().is_none_or(|it| it.id != replica.replica)
-        {
-            actions.push(Action::Order { replica, by_deposed: false });
+    let either = |may: bool| [false, true].into_iter().filter(move |it| may || !it);
+    for by_deposed in either(state.deposed.is_some()) {
+        for is_late in either(left.delays > 0) {
+            actions.push(Action::Propose { by_deposed, is_late });
+            actions.extend(addressees(state).map(|replica| Action::Order {
+                replica,
+                by_deposed,
+                is_late,
+            }));
         }
     }
     actions.extend(state.orders.iter().copied().map(Action::Destroy));
+}
+
+/// The replicas that an order to destroy may name: all that exist, and those whose nodes have yet to say that they do not.
+pub fn addressees(state: &State) -> impl Iterator<Item = Member> {
+    let at = |place: usize| {
+        let replica = state.group.replicas[place].as_ref()?.id;
+        Some(Member { replica, node: node_at(place) })
+    };
+    let condemned = state.cluster.open_moves().filter_map(Move::condemned);
+    (0..NODES).filter_map(at).chain(condemned.filter(move |it| at(place_of(it.node)) != Some(*it)))
 }
 
 impl Moves {
@@ -97,10 +102,14 @@ impl Moves {
             Action::HearOfGroup0 => state.behind.is_some() && next.behind.take().is_some(),
             Action::Compare => self.compare(&mut next),
             Action::Reconcile => self.reconcile(&mut next),
-            Action::Order { replica, by_deposed } => self.order(&mut next, *replica, *by_deposed),
+            Action::Order { replica, by_deposed, is_late } => {
+                self.order(&mut next, *replica, *by_deposed, *is_late)
+            }
             Action::Destroy(replica) => self.destroy(&mut next, *replica),
             Action::End(place) => end(&mut next, *place),
-            Action::Propose { by_deposed } => self.propose(&mut next, *by_deposed),
+            Action::Propose { by_deposed, is_late } => {
+                self.propose(&mut next, *by_deposed, *is_late)
+            }
             Action::Commit => match next.proposed.take() {
                 Some(commands) => {
                     // Some may be refused, since others have changed the state.
@@ -124,10 +133,15 @@ impl Moves {
                 self.commit(&mut next, ends)
             }
             Action::Repair(place) => self.repair(&mut next, *place),
+            Action::RemoveAllDown => self.remove_all_down(&mut next),
             Action::Recover => self.recover(&mut next),
             Action::GoOnAlone => go_on_alone(&mut next),
         };
-        (is_possible && *next != *state).then(|| next.0.into_owned())
+        if !is_possible {
+            return None;
+        }
+        reductions::simplify(&mut next);
+        (*next != *state).then(|| next.0.into_owned())
     }
 
     fn compare(&self, state: &mut Successor<'_>) -> bool {
@@ -165,7 +179,13 @@ impl Moves {
         is_changed
     }
 
-    fn order(&self, state: &mut Successor<'_>, replica: Member, by_deposed: bool) -> bool {
+    fn order(
+        &self,
+        state: &mut Successor<'_>,
+        replica: Member,
+        by_deposed: bool,
+        is_late: bool,
+    ) -> bool {
         let (place, configuration) = match (&state.deposed, by_deposed) {
             (Some(deposed), true) => (Some(deposed.place), &deposed.configuration),
             (None, true) => return false,
@@ -183,13 +203,8 @@ impl Moves {
             return false;
         }
         let is_news = state.orders.insert(replica);
-        match state.left.delays.checked_sub(1) {
-            Some(left) => {
-                state.left.delays = left;
-                is_news
-            }
-            None => self.destroy(state, replica),
-        }
+        state.left.delays -= u8::from(is_late);
+        if is_late { is_news } else { self.destroy(state, replica) }
     }
 
     fn destroy(&self, state: &mut Successor<'_>, replica: Member) -> bool {
@@ -296,18 +311,10 @@ fn stop(state: &mut Successor<'_>, place: usize, life: Life) -> bool {
     if state.nodes[place] != Life::Up {
         return false;
     }
-    state.nodes[place] = life;
-    state.deposed.take_if(|it| it.place == place);
-    state.behind.take_if(|(it, _)| *it == place);
-    if state.group.leader_place() == Some(place) {
-        state.group.leader = None;
-    }
+    state.halt(place, life);
     match life {
-        Life::Lost => {
-            state.left.losses -= 1;
-            state.group.replicas[place] = None;
-        }
-        Life::Down | Life::Up => state.left.stops -= 1,
+        Life::Lost => state.left.losses -= 1,
+        Life::Down | Life::Up | Life::GivenUp => state.left.stops -= 1,
     }
     true
 }
