@@ -326,8 +326,8 @@ fn obstacle(
             return Some(reason);
         }
     }
-    let needs_voters =
-        matches!(step, Step::CatchingUp | Step::Verified | Step::Serving | Step::Retiring);
+    // Comparisons, the swap and retirement all wait for every owner that stays.
+    let needs_voters = step >= Step::CatchingUp;
     let mut staying = standing.staying.iter().map(|it| it.node);
     if let Some(owner) = staying.find(is_down).filter(|_| needs_voters) {
         return Some(Obstacle::VoterDown(owner));
