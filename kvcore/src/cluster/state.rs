@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
-use migration::{Desired, Member, Move, Phase, Plan, PlanId, ReplicaId};
+use migration::{Desired, Member, Move, Phase, Plan, PlanId, ReplicaId, Step};
 use placement::{
     Change, Checksum, Epoch, NodeId, NodeName, PartitionId, ReplicationFactor, RingSnapshot,
     SnapshotError, Weight, Zone,
@@ -216,8 +216,11 @@ impl ClusterState {
         replica >= self.next_replica
             || self.members(group).iter().chain(former).any(|it| it.replica == replica)
             || moves.any(|moved| {
-                let condemned = moved.condemned().is_some_and(|member| member.replica == replica);
-                !moved.stage.is_ended() && !condemned && (named(&moved.gain) || named(&moved.lose))
+                // Once it is published, what came has its place as an owner, until a later move retires it.
+                moved.stage.step().is_some_and(|step| {
+                    (step.is_before_publication() && named(&moved.gain))
+                        || (step != Step::Retiring && named(&moved.lose))
+                })
             })
     }
 

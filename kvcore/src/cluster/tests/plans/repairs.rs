@@ -164,3 +164,19 @@ fn group_0_does_without_a_voter_that_is_gone_and_takes_it_back() {
     assert_eq!(choose(&mut three, &[2]), done());
     assert_eq!(voters(&three), [1, 2, 3].into(), "nobody can take its place");
 }
+
+#[test]
+fn a_copy_that_is_retired_has_no_place_although_the_move_that_brought_it_is_still_open() {
+    let mut log = Log::new(3);
+    let first = log.plan(&[log.replace(1, 11)]);
+    log.serve(first);
+    log.advance(first, Step::Serving, &Advance::to(Transition::Retire));
+    let second = log.plan(&[log.replace(11, 1)]);
+    log.serve(second);
+    let moved = &log.state.plan(second).unwrap().moves[0];
+    let (group, old) = (GroupId::of_partition(moved.partition), moved.lose.unwrap());
+    assert!(log.state.has_place(group, old.replica));
+    log.advance(second, Step::Serving, &Advance::to(Transition::Retire));
+    // If n1 is lost now, the first plan waits for a repair, which needs room on n11.
+    assert!(!log.state.has_place(group, old.replica));
+}
