@@ -11,6 +11,7 @@
 //! | 3 | keys expire, writes can be repeated, counted and made together, and all copies are compared regularly |
 //! | 4 | keys can be watched, clients have tokens, followers serve reads, and several plans may move a partition at once |
 //! | 5 | backups can be restored, a cluster can be made read-only and mirrored, and nodes tell each other what they served |
+//! | 6 | a partition that has lost its majority between the swaps of two plans can be recovered, and its nodes are waited for |
 
 use std::fmt;
 
@@ -47,8 +48,10 @@ impl Level {
     /// The level since which backups can be restored, a cluster can be made read-only, values can expire at a given time, and
     /// watchers can hear of changes of that.
     pub const FIFTH: Self = Self(5);
+    /// The level since which group 0 reckons with all voters that a partition may have while they are swapped.
+    pub const SIXTH: Self = Self(6);
     /// The newest level that this program supports. It supports all earlier ones, too.
-    pub const NEWEST: Self = Self::FIFTH;
+    pub const NEWEST: Self = Self::SIXTH;
 
     /// Its number.
     #[must_use]

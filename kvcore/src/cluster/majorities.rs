@@ -4,11 +4,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use migration::{Member, Move, Step};
+use migration::{Member, Move, PlanId, Step};
 use placement::{NodeId, PartitionId};
 
 use super::state::{ClusterState, Health};
 use crate::level::Level;
+
+/// The moves of a partition whose swap is not on record, each with its plan, oldest first.
+type Swaps<'a> = Vec<(PlanId, &'a Move)>;
 
 impl ClusterState {
     /// Whether a node does not answer, or is not there any more.
@@ -78,15 +81,33 @@ impl ClusterState {
     /// a majority of the new ones as well: only a replica can tell whether that has begun. Earlier versions did not
     /// think of it.
     pub(super) fn needed_by(&self, partition: PartitionId) -> Option<Vec<Member>> {
-        let (mut voters, owners) = (self.voters(partition), self.replicas_of(partition));
-        let mut is_stuck = !self.is_majority_up(&voters);
-        if self.level >= Level::FOURTH {
-            is_stuck |= !self.is_majority_up(owners);
-            voters.extend(
-                owners.iter().filter(|owner| !voters.contains(owner)).copied().collect::<Vec<_>>(),
-            );
+        let swaps = self.swaps().filter(|(_, moved)| moved.partition == partition);
+        self.needed_during(partition, swaps.collect())
+    }
+
+    fn needed_during(&self, partition: PartitionId, swaps: Swaps<'_>) -> Option<Vec<Member>> {
+        let before = |first: usize| {
+            self.voters_until(partition, swaps[first..].iter().map(|(_, moved)| *moved).collect())
+        };
+        let mut possible = vec![before(0)];
+        if self.level >= Level::SIXTH {
+            // A repair may be published while the plan before it swaps: the voters may be that plan's owners, too.
+            let begins_plan = |first: &usize| swaps[*first].0 != swaps[first - 1].0;
+            possible.extend((1..swaps.len()).filter(begins_plan).map(before));
         }
-        is_stuck.then_some(voters)
+        if self.level >= Level::FOURTH {
+            possible.push(self.replicas_of(partition).to_vec());
+        }
+        if possible.iter().all(|voters| self.is_majority_up(voters)) {
+            return None;
+        }
+        let mut seen = BTreeSet::new();
+        Some(possible.into_iter().flatten().filter(|voter| seen.insert(*voter)).collect())
+    }
+
+    fn swaps(&self) -> impl Iterator<Item = (PlanId, &Move)> {
+        let moves = self.plans.iter().flat_map(|plan| plan.moves.iter().map(|it| (plan.id, it)));
+        moves.filter(|(_, moved)| is_swapping(moved))
     }
 
     /// The nodes whose return would help partitions that have lost their majority. Earlier versions wait for nobody.
