@@ -116,9 +116,19 @@ impl ClusterState {
         if self.level < Level::SECOND {
             return BTreeSet::new();
         }
-        let voters = self.without_majority().into_values().flatten();
+        let mut voters: Vec<Member> = self.without_majority().into_values().flatten().collect();
+        if self.level >= Level::SIXTH {
+            // A swap may have begun, or be over, without being on record.
+            let mut swaps: BTreeMap<PartitionId, Swaps<'_>> = BTreeMap::new();
+            for (plan, moved) in self.swaps() {
+                swaps.entry(moved.partition).or_default().push((plan, moved));
+            }
+            for (partition, swaps) in swaps {
+                voters.extend(self.needed_during(partition, swaps).unwrap_or_default());
+            }
+        }
         let may_return = |node: &NodeId| self.is_down(*node) && !self.is_barred(*node);
-        voters.map(|member| member.node).filter(may_return).collect()
+        voters.iter().map(|member| member.node).filter(may_return).collect()
     }
 
     fn is_majority_up(&self, voters: &[Member]) -> bool {

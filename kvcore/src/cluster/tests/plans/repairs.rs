@@ -180,3 +180,20 @@ fn a_copy_that_is_retired_has_no_place_although_the_move_that_brought_it_is_stil
     // If n1 is lost now, the first plan waits for a repair, which needs room on n11.
     assert!(!log.state.has_place(group, old.replica));
 }
+
+#[test]
+fn nodes_are_not_barred_that_a_swap_may_have_made_a_majority() {
+    for level in [Level::FIFTH, Level::SIXTH] {
+        let mut log = Log::new(3);
+        log.state.level = level;
+        let both = vec![Change::Remove(id(2)), Change::Remove(id(11))];
+        for changes in [vec![log.replace(1, 11)], both] {
+            let plan = log.plan(&changes);
+            log.verify(plan);
+            assert_eq!(log.publish(plan), done());
+        }
+        for node in [2, 11] {
+            assert_eq!(log.state.is_barred(id(node)), level == Level::FIFTH, "n{node} at {level}");
+        }
+    }
+}
