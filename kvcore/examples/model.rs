@@ -1,33 +1,57 @@
 //! Looks at all states of the model in `tests/model`, for longer than a test may take.
 //!
-//! `model` alone looks at two plans without failures. `model plans=2 stops=1` looks at what can happen with so many plans and
-//! nodes that stop; `without=GraceIsKept` leaves a rule out, and shows what goes wrong.
+//! `model` alone looks at two plans with two crashes, and at the other bounds that docs/testing.md lists.
+//! `model plans=2 stops=1` looks at what can happen with so many plans and nodes that stop; `without=GraceIsKept` leaves a
+//! rule out, and shows what goes wrong.
 
 #[path = "../tests/model/main.rs"]
-mod model;
+pub mod model;
 
 use std::process::ExitCode;
 
 use model::{Bounds, Moves, Rule};
 
 /// What is looked at unless arguments say otherwise, one after another.
-const LARGE: [Bounds; 1] = [Bounds { plans: 2, ..Bounds::NOTHING }];
+const LARGE: [Bounds; 10] = [
+    Bounds { plans: 2, stops: 2, ..Bounds::NOTHING },
+    Bounds { plans: 2, stops: 1, losses: 1, ..Bounds::NOTHING },
+    Bounds { plans: 2, losses: 2, ..Bounds::NOTHING },
+    Bounds { plans: 2, delays: 1, ..Bounds::NOTHING },
+    Bounds { plans: 2, old_views: 1, ..Bounds::NOTHING },
+    Bounds { plans: 2, depositions: 1, ..Bounds::NOTHING },
+    Bounds { plans: 1, losses: 2, delays: 1, ..Bounds::NOTHING },
+    Bounds { plans: 1, stops: 2, writes: 1, ..Bounds::NOTHING },
+    Bounds { plans: 1, stops: 1, losses: 1, writes: 1, ..Bounds::NOTHING },
+    Bounds { plans: 2, losses: 2, writes: 1, ..Bounds::NOTHING },
+];
 
-const RULES: [Rule; 14] = [
+const RULES: [Rule; 26] = [
+    Rule::TargetsAreLearners,
     Rule::CopiesAreCompared,
+    Rule::MismatchAborts,
+    Rule::StayingVotersAreHealthy,
+    Rule::LagIsCheckedAgain,
     Rule::CopiesComeFirst,
+    Rule::PublicationIsConditional,
+    Rule::MajoritiesAreRecovered,
+    Rule::SwapsAreJoint,
     Rule::NewVotersAreCaughtUp,
     Rule::OldOwnersFollow,
     Rule::LeadersHandOver,
     Rule::OldViewsKeepStill,
     Rule::GraceIsKept,
     Rule::OwnersAreComparedAgain,
+    Rule::OwnersAreHealthy,
     Rule::CopiesComeBack,
     Rule::StepsAreExpected,
     Rule::Group0GoesFirst,
     Rule::RemovalIsProven,
+    Rule::OrdersNameTheReplica,
     Rule::OrdersAreRepeated,
     Rule::TheLostAreNotWaitedFor,
+    Rule::CancelComesBeforePublication,
+    Rule::CancelDropsLearners,
+    Rule::RepairsGoFirst,
 ];
 
 fn main() -> ExitCode {

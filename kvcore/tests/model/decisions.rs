@@ -1,5 +1,7 @@
 //! What leaders decide: the real functions, asked as the core asks them, and where a rule can be left out.
 
+use std::collections::BTreeSet;
+
 use kvcore::cluster::{
     ClusterCommand, ClusterState, advances, are_copies_close, end_of_repair, is_comparison_wanted,
     leads_nowhere, stuck_moves,
@@ -27,8 +29,9 @@ impl Moves {
         observed: Option<&Observed>,
     ) -> Vec<ClusterCommand> {
         let now_ms = if self.lacks(Rule::GraceIsKept) { LATER_MS } else { 0 };
-        let reports = |_| observed;
-        let down = cluster.down_or_lost();
+        let mut down = cluster.down_or_lost();
+        let flattering = observed.and_then(|it| self.flattering(cluster, it, &mut down));
+        let reports = |_| flattering.as_ref().or(observed);
         let stuck = cluster.without_majority();
         let (mut moves, mut publications) = (Vec::new(), Vec::new());
         for plan in cluster.plans.iter().filter(|plan| !plan.is_over()) {
@@ -58,8 +61,37 @@ impl Moves {
         [advances].into_iter().filter(is_news).chain(publications).collect()
     }
 
+    /// The report in which all is well with the replicas that nobody looks at, where such a rule is left out.
+    fn flattering(
+        &self,
+        cluster: &ClusterState,
+        observed: &Observed,
+        down: &mut BTreeSet<NodeId>,
+    ) -> Option<Observed> {
+        let (step, of_owners) = match self.without? {
+            Rule::StayingVotersAreHealthy => (Step::Verified, true),
+            Rule::LagIsCheckedAgain => (Step::Verified, false),
+            Rule::OwnersAreHealthy => (Step::Serving, true),
+            _ => return None,
+        };
+        cluster.open_moves().find(|moved| moved.stage.step() == Some(step))?;
+        let mut report = observed.clone();
+        for follower in &mut report.followers {
+            if cluster.replicas_of(PARTITION).contains(&follower.member) == of_owners {
+                (follower.active, follower.matched) = (true, observed.last);
+                down.remove(&follower.member.node);
+            }
+        }
+        Some(report)
+    }
+
     /// What is logged about a move where a rule is left out.
     fn careless_advance(&self, plan: &Plan, moved: &Move, advance: Advance) -> Advance {
+        if self.lacks(Rule::MismatchAborts)
+            && matches!(advance.transition, Some(Transition::Abort(_)))
+        {
+            return Advance::default();
+        }
         let step = moved.stage.step();
         let careless = match self.without {
             Some(Rule::CopiesComeFirst) => match step {
@@ -100,6 +132,9 @@ impl Moves {
         };
         if self.lacks(Rule::OldOwnersFollow) || self.lacks(Rule::Group0GoesFirst) {
             desired.learners.retain(|learner| !goes(learner));
+        }
+        if self.lacks(Rule::CancelDropsLearners) {
+            desired.learners.extend(view.open_moves().filter_map(|moved| moved.residue));
         }
         match reconcile(&desired, observed) {
             Next::Step(step) => Some(step),

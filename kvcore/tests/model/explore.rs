@@ -20,7 +20,7 @@ pub struct Explored {
     pub depth: usize,
     /// Time that it took.
     pub took: Duration,
-    /// The first invariant that does not hold, and a shortest way there.
+    /// The first invariant that does not hold, and a short way there.
     pub broken: Option<(&'static str, Path<State, Action>)>,
     /// If that is I12: what happens from there on, and where it stops.
     pub healing: Option<(Vec<Action>, State)>,

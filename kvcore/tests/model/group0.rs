@@ -7,10 +7,10 @@ use std::time::Duration;
 use kvcore::cluster::{
     ClusterCommand, ClusterState, Health, PlanProposal, overdue, rollback_order,
 };
-use migration::{Advance, Move, Phase, PlanKind, Signals, Stage, Step, Transition};
+use migration::{AbortReason, Advance, Move, Phase, PlanKind, Signals, Stage, Step, Transition};
 use placement::{Change, NodeId, plan};
 
-use super::invariants::audit_plans;
+use super::invariants::{audit_plans, audit_proposal, retires};
 use super::known::{Applied, Known, NODES, node_at, place_of, registration, spec};
 use super::state::{Life, PARTITION, Successor};
 use super::{Moves, Rule};
@@ -28,6 +28,9 @@ impl Moves {
             true => commands.into_iter().map(|it| expect_nothing(&state.cluster, it)).collect(),
             false => commands,
         };
+        if self.lacks(Rule::PublicationIsConditional) {
+            state.cluster = state.cluster.tampered(|it| make_publishable(it, &commands));
+        }
         let mut applied = state.cluster.after(&commands);
         if self.lacks(Rule::CopiesComeBack) {
             applied.after = applied.after.tampered(|it| retire_regardless(it, &commands));
@@ -60,7 +63,7 @@ impl Moves {
         is_late: bool,
     ) -> bool {
         let observed = match by_deposed {
-            true => state.deposed.as_ref().map(|it| it.observed.clone()),
+            true => state.deposed.as_ref().and_then(|it| it.observed.clone()),
             false => state.observed(),
         };
         let is_full = state.proposed.is_some() && is_late;
@@ -71,7 +74,16 @@ impl Moves {
         if commands.is_empty() {
             return false;
         }
-        if is_late {
+        if !by_deposed
+            && observed.is_some()
+            && let Some(deposed) = &mut state.deposed
+        {
+            deposed.observed = None;
+        }
+        // A former leader's report may be out of date, and nobody can tell.
+        if !by_deposed && let Some(broken) = audit_proposal(state, &commands) {
+            state.broken = Some(broken);
+        } else if is_late {
             state.left.delays -= 1;
             state.proposed = Some(Arc::new(commands));
         } else {
@@ -129,6 +141,16 @@ impl Moves {
         begins
     }
 
+    pub(super) fn cancel(&self, state: &mut Successor<'_>) -> bool {
+        if self.lacks(Rule::CancelComesBeforePublication) {
+            let after = state.cluster.tampered(cancel_regardless);
+            return self.adopt(state, Applied { after, is_refused: false });
+        }
+        let moving = state.cluster.plans.iter().find(|plan| plan.is_moving());
+        let cancel = moving.map(|it| ClusterCommand::Cancel { plan: it.id, at_ms: 0 });
+        cancel.is_some_and(|cancel| self.commit(state, vec![cancel]))
+    }
+
     pub(super) fn roll_back(&self, state: &mut Successor<'_>) -> bool {
         let cluster = &state.cluster;
         let applied = cluster.after_those_of("rollback", || {
@@ -147,6 +169,11 @@ impl Moves {
         }
         if !cluster.is_needed(node) {
             return self.commit(state, vec![ClusterCommand::GiveUp(node)]);
+        }
+        if self.lacks(Rule::RepairsGoFirst)
+            && cluster.plans.iter().any(|it| it.base.is_some() && !it.is_serving())
+        {
+            return false;
         }
         let lives: [bool; NODES] = std::array::from_fn(|place| state.lives(place));
         let commands = || commands_of_repair(cluster, node, lives);
@@ -180,6 +207,10 @@ impl Moves {
             || now.has_majority(|node| !is_over(node))
             || state.awaits_survivor()
         {
+            return false;
+        }
+        // That was proposed while all owners lived, so it is in group 0's log before anybody can order a recovery.
+        if state.proposed.as_ref().is_some_and(|commands| commands.iter().any(retires)) {
             return false;
         }
         let voters = now.members.iter().filter(|member| now.is_voter(member.replica));
@@ -241,7 +272,10 @@ fn expect_nothing(cluster: &Known, command: ClusterCommand) -> ClusterCommand {
 /// Retires copies that a rollback needs.
 fn retire_regardless(state: &mut ClusterState, commands: &[ClusterCommand]) {
     for command in commands {
-        let ClusterCommand::Advance { moves, .. } = command else { continue };
+        let ClusterCommand::Advance { epoch, moves, .. } = command else { continue };
+        if *epoch != state.epoch() {
+            continue;
+        }
         for (id, _, advance) in moves {
             let plan = state.plans.iter_mut().find(|plan| plan.id == id.plan);
             let Some(moved) = plan.and_then(|plan| plan.move_mut(id.number)) else { continue };
@@ -258,5 +292,28 @@ fn retire_regardless(state: &mut ClusterState, commands: &[ClusterCommand]) {
 fn wait_for_the_lost(state: &mut ClusterState) {
     for moved in state.plans.iter_mut().flat_map(|plan| &mut plan.moves) {
         moved.lose_is_dead = false;
+    }
+}
+
+/// Makes the plans that commands publish what they were when that was proposed.
+fn make_publishable(state: &mut ClusterState, commands: &[ClusterCommand]) {
+    for command in commands {
+        let ClusterCommand::Publish { plan, .. } = command else { continue };
+        for plan in state.plans.iter_mut().filter(|it| it.id == *plan && it.base.is_none()) {
+            plan.phase = Phase::Moving;
+            for moved in &mut plan.moves {
+                (moved.stage, moved.residue) = (Stage::Running(Step::Verified), None);
+            }
+        }
+    }
+}
+
+/// Cancels all plans, also those that are published.
+fn cancel_regardless(state: &mut ClusterState) {
+    for plan in &mut state.plans {
+        plan.abort(&AbortReason::Cancelled, 0);
+        for moved in plan.moves.iter_mut().filter(|moved| !moved.stage.is_ended()) {
+            moved.stage = Stage::Aborted(AbortReason::Cancelled);
+        }
     }
 }

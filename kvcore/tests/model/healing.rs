@@ -7,6 +7,7 @@ use kvcore::configuration::Member;
 
 use super::Moves;
 use super::bounds::Bounds;
+use super::invariants::first_broken;
 use super::known::{NODES, fingerprint, place_of};
 use super::state::{Action, PARTITION, State};
 use super::steps::addressees;
@@ -34,6 +35,9 @@ impl Moves {
             }
             drop(known);
             way.push(key);
+            if self.has_gone_wrong(&now) {
+                return false;
+            }
             match self.heal(&now) {
                 Some((_, next)) => now = next,
                 None if is_settled(&now) => {
@@ -46,11 +50,19 @@ impl Moves {
         false
     }
 
+    /// Healing may take more plans than the bounds allow, so the checker does not come by all of its states. Where a rule is
+    /// left out it is left to the checker all the same, which names the invariant.
+    fn has_gone_wrong(&self, state: &State) -> bool {
+        self.without.is_none() && first_broken(self, state).is_some()
+    }
+
     /// The steps that are taken from here where nothing fails, and where they end or have begun to repeat themselves.
     #[must_use]
     pub fn healing(&self, state: &State) -> (Vec<Action>, State) {
         let (mut way, mut now) = (Vec::new(), state.clone());
-        while let Some((action, next)) = self.heal(&now).filter(|_| way.len() < STEPS_SHOWN) {
+        while let Some((action, next)) =
+            self.heal(&now).filter(|_| way.len() < STEPS_SHOWN && !self.has_gone_wrong(&now))
+        {
             way.push(action);
             now = next;
         }

@@ -2,7 +2,8 @@
 //!
 //! Not here: what Raft and a partition's state machine answer for (I2 to I5, I13). The simulator holds the core to that.
 
-use migration::{Member, Move, Phase, Plan, Step};
+use kvcore::cluster::ClusterCommand;
+use migration::{LAG_MAX, Member, Move, Phase, Plan, Step, Transition};
 use stateright::Property;
 
 use super::Moves;
@@ -30,6 +31,8 @@ pub enum Invariant {
     I12,
     /// An old copy stays until the grace ends, so that a rollback finds it.
     Grace,
+    /// No epoch is proposed whose owners could not take over at that moment.
+    Gate,
 }
 
 impl Invariant {
@@ -46,28 +49,40 @@ impl Invariant {
             Self::I11 => "I11: replicas are on distinct nodes",
             Self::I12 => "I12: every plan can end",
             Self::Grace => "grace: old copies stay",
+            Self::Gate => "gate: the next owners live and are caught up",
         }
     }
 }
 
+type Condition = fn(&Moves, &State) -> bool;
+
+/// The invariants that a state shows by itself: all but I12.
+const SAFETY: [(Invariant, Condition); 9] = [
+    (Invariant::I1, |_, state| leader_has_every_write(state)),
+    (Invariant::I6, |_, state| state.broken != Some(Invariant::I6)),
+    (Invariant::I7, |_, state| voters_are_owners_or_sources(state)),
+    (Invariant::I8, |_, state| state.broken != Some(Invariant::I8) && voters_have_data(state)),
+    (Invariant::I9, |_, state| state.broken != Some(Invariant::I9)),
+    (Invariant::I10, |_, state| state.broken != Some(Invariant::I10)),
+    (Invariant::I11, |_, state| {
+        state.broken != Some(Invariant::I11) && are_distinct(&state.group.configuration.members)
+    }),
+    (Invariant::Grace, |_, state| state.broken != Some(Invariant::Grace)),
+    (Invariant::Gate, |_, state| state.broken != Some(Invariant::Gate)),
+];
+
 /// All invariants, as properties for the checker.
 pub fn properties() -> Vec<Property<Moves>> {
-    let holds = |invariant: Invariant, condition| Property::always(invariant.name(), condition);
-    vec![
-        holds(Invariant::I1, |_, state| leader_has_every_write(state)),
-        holds(Invariant::I6, |_, state| state.broken != Some(Invariant::I6)),
-        holds(Invariant::I7, |_, state| voters_are_owners_or_sources(state)),
-        holds(Invariant::I8, |_, state| {
-            state.broken != Some(Invariant::I8) && voters_have_data(state)
-        }),
-        holds(Invariant::I9, |_, state| state.broken != Some(Invariant::I9)),
-        holds(Invariant::I10, |_, state| state.broken != Some(Invariant::I10)),
-        holds(Invariant::I11, |_, state| {
-            state.broken != Some(Invariant::I11) && are_distinct(&state.group.configuration.members)
-        }),
-        holds(Invariant::Grace, |_, state| state.broken != Some(Invariant::Grace)),
-        holds(Invariant::I12, |model, state| state.broken.is_some() || model.ends_well(state)),
-    ]
+    let ends: Condition =
+        |model, state| model.ends_well(state) || first_broken(model, state).is_some();
+    let all = SAFETY.into_iter().chain([(Invariant::I12, ends)]);
+    all.map(|(invariant, holds)| Property::always(invariant.name(), holds)).collect()
+}
+
+/// An invariant other than I12 that does not hold.
+#[must_use]
+pub fn first_broken(model: &Moves, state: &State) -> Option<Invariant> {
+    SAFETY.into_iter().find(|(_, holds)| !holds(model, state)).map(|(invariant, _)| invariant)
 }
 
 fn leader_has_every_write(state: &State) -> bool {
@@ -106,6 +121,39 @@ fn are_distinct(members: &[Member]) -> bool {
     members.iter().all(|one| members.iter().filter(|other| other.node == one.node).count() == 1)
 }
 
+/// Holds what group 0's leader proposes against how the replicas really do. By the time that it is committed, any of them may
+/// have failed.
+#[must_use]
+pub fn audit_proposal(state: &State, commands: &[ClusterCommand]) -> Option<Invariant> {
+    let is_healthy = |member: &Member| {
+        let place = place_of(member.node);
+        let here = state.group.replicas[place].as_ref().filter(|it| it.id == member.replica);
+        state.lives(place)
+            && here.is_some_and(|it| it.has.get() + LAG_MAX >= state.group.last.get())
+    };
+    let owners = state.cluster.replicas_of(PARTITION);
+    commands.iter().find_map(|command| {
+        if retires(command) && !owners.iter().all(is_healthy) {
+            return Some(Invariant::I9);
+        }
+        let ClusterCommand::Publish { plan, .. } = command else { return None };
+        let plan = state.cluster.plan(*plan)?;
+        let staying = || owners.iter().filter(|owner| plan.topology.get(owner.node).is_some());
+        let is_ready = |moved: &Move| {
+            moved.stage.lacks_majority()
+                || (staying().all(is_healthy) && moved.gain.iter().all(is_healthy))
+        };
+        (!plan.moves.iter().all(is_ready)).then_some(Invariant::Gate)
+    })
+}
+
+/// Whether a command retires an old copy.
+#[must_use]
+pub fn retires(command: &ClusterCommand) -> bool {
+    let ClusterCommand::Advance { moves, .. } = command else { return false };
+    moves.iter().any(|(_, _, advance)| advance.transition == Some(Transition::Retire))
+}
+
 /// Looks at what group 0 has decided: which invariant does that break?
 #[must_use]
 pub fn audit_plans(state: &State, after: &Known) -> Option<Invariant> {
@@ -127,10 +175,11 @@ pub fn audit_plans(state: &State, after: &Known) -> Option<Invariant> {
     if let Some(broken) = published.and_then(|plan| audit_publication(state, after, plan)) {
         return Some(broken);
     }
-    let retires = |moved: &Move| moved.stage.step() == Some(Step::Retiring);
+    let condemns =
+        |moved: &Move| moved.stage.step() == Some(Step::Retiring) && moved.lose.is_some();
     for (plan, was) in after.plans.iter().filter_map(|it| Some((it, before.plan(it.id)?))) {
         for (moved, was) in plan.moves.iter().zip(&was.moves) {
-            if !retires(moved) || retires(was) {
+            if !condemns(moved) || condemns(was) {
                 continue;
             }
             if !are_owners_verified(state, moved) {

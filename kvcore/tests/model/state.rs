@@ -54,8 +54,8 @@ pub struct Deposed {
     pub place: usize,
     /// The configuration that it knows.
     pub configuration: Configuration,
-    /// What it takes its group for.
-    pub observed: Observed,
+    /// What it takes its group for, until group 0's leader has acted on a report of a later term, and drops its reports.
+    pub observed: Option<Observed>,
 }
 
 /// Everything that decisions can depend on.

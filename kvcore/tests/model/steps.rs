@@ -105,7 +105,9 @@ impl Moves {
             Action::Order { replica, by_deposed, is_late } => {
                 self.order(&mut next, *replica, *by_deposed, *is_late)
             }
-            Action::Destroy(replica) => self.destroy(&mut next, *replica),
+            Action::Destroy(replica) => {
+                self.destroy(&mut next, *replica) && next.orders.remove(replica)
+            }
             Action::End(place) => end(&mut next, *place),
             Action::Propose { by_deposed, is_late } => {
                 self.propose(&mut next, *by_deposed, *is_late)
@@ -122,11 +124,7 @@ impl Moves {
             Action::Finish => self.finish(&mut next),
             Action::Replace { old, new } => self.replace(&mut next, *old, *new),
             Action::RollBack => self.roll_back(&mut next),
-            Action::Cancel => {
-                let moving = state.cluster.plans.iter().find(|plan| plan.is_moving());
-                let cancel = moving.map(|it| ClusterCommand::Cancel { plan: it.id, at_ms: 0 });
-                cancel.is_some_and(|cancel| self.commit(&mut next, vec![cancel]))
-            }
+            Action::Cancel => self.cancel(&mut next),
             Action::EndGrace => {
                 let ends = state.cluster.plans.iter().filter(|plan| plan.has_grace());
                 let ends = ends.map(|plan| ClusterCommand::EndGrace { plan: plan.id }).collect();
@@ -134,7 +132,7 @@ impl Moves {
             }
             Action::Repair(place) => self.repair(&mut next, *place),
             Action::RemoveAllDown => self.remove_all_down(&mut next),
-            Action::Recover => self.recover(&mut next),
+            Action::Recover => !self.lacks(Rule::MajoritiesAreRecovered) && self.recover(&mut next),
             Action::GoOnAlone => go_on_alone(&mut next),
         };
         if !is_possible {
@@ -168,6 +166,14 @@ impl Moves {
         };
         let lives: [bool; NODES] = std::array::from_fn(|place| state.lives(place));
         let is_changed = state.group.change(&step, view.revision, |place| lives[place]);
+        let now = &mut state.group.configuration;
+        if self.lacks(Rule::TargetsAreLearners) && matches!(step, GroupStep::AddLearner(_)) {
+            now.voters.append(&mut now.learners);
+        }
+        if self.lacks(Rule::SwapsAreJoint) && now.voters.contains(&observed.leader) {
+            now.voters_outgoing.clear();
+            now.learners.append(&mut now.learners_next);
+        }
         if let GroupStep::Swap { promote, .. } = step {
             let here = state.group.replicas.iter().flatten().map(|replica| replica.id);
             let here: Vec<ReplicaId> = here.collect();
@@ -202,23 +208,24 @@ impl Moves {
         if self.lacks(Rule::OrdersAreRepeated) && !state.ordered.insert(replica.replica) {
             return false;
         }
-        let is_news = state.orders.insert(replica);
-        state.left.delays -= u8::from(is_late);
-        if is_late { is_news } else { self.destroy(state, replica) }
+        if !is_late {
+            return self.destroy(state, replica);
+        }
+        state.left.delays -= 1;
+        state.orders.insert(replica)
     }
 
     fn destroy(&self, state: &mut Successor<'_>, replica: Member) -> bool {
         let place = place_of(replica.node);
-        if !state.orders.remove(&replica) {
-            return false;
-        }
         let has_place = state.view(place).has_place(partition_group(), replica.replica);
         if !state.lives(place) || has_place {
             // The order is lost.
             return self.lacks(Rule::OrdersAreRepeated);
         }
         let here = state.group.replicas[place].as_ref();
-        if here.is_some_and(|here| here.id == replica.replica) {
+        if here.is_some_and(|here| {
+            here.id == replica.replica || self.lacks(Rule::OrdersNameTheReplica)
+        }) {
             end_replica(state, place);
         }
         state.ended.insert(replica.replica);
@@ -302,7 +309,7 @@ fn depose(state: &mut Successor<'_>, place: usize) -> bool {
         return false;
     }
     let configuration = state.group.configuration.clone();
-    state.deposed = Some(Deposed { place: leader, configuration, observed });
+    state.deposed = Some(Deposed { place: leader, configuration, observed: Some(observed) });
     state.left.depositions -= 1;
     elect(state, place)
 }
@@ -354,7 +361,7 @@ fn end_replica(state: &mut Successor<'_>, place: usize) {
     if is_needed(state, &replica) {
         state.broken = Some(Invariant::I9);
     }
-    state.orders.retain(|order| order.replica != replica.id);
+
     state.ended.insert(replica.id);
     if state.group.leader_place() == Some(place) {
         state.group.leader = None;

@@ -1,19 +1,54 @@
+use super::explore::Taken;
+use super::invariants::Invariant;
+use super::state::{Action, State};
 use super::{Bounds, Moves, Rule};
 
 const PLAN: Bounds = Bounds { plans: 1, ..Bounds::NOTHING };
 
-fn holds(bounds: Bounds) {
+const PROPOSE: Action = Action::Propose { by_deposed: false, is_late: false };
+
+/// A plan up to where group 0's leader has proposed to retire the old copy.
+const UNTIL_RETIREMENT: [Action; 16] = [
+    Action::Replace { old: 0, new: 3 },
+    Action::Elect(2),
+    PROPOSE,
+    Action::Reconcile,
+    Action::Copy { place: 3, is_wrong: false },
+    PROPOSE,
+    Action::Compare,
+    PROPOSE,
+    PROPOSE,
+    Action::Reconcile,
+    Action::Reconcile,
+    Action::EndGrace,
+    PROPOSE,
+    Action::Compare,
+    PROPOSE,
+    Action::Propose { by_deposed: false, is_late: true },
+];
+
+fn holds(bounds: Bounds) -> Taken {
     let explored = Moves::new(bounds, None).explore();
     println!("{bounds:?}: {explored}");
     assert!(explored.broken.is_none(), "{explored}");
+    explored.taken
 }
 
 /// Without a rule an invariant is broken: the model can fail.
-fn fails_without(rule: Rule, bounds: Bounds, invariant: &str) {
-    let explored = Moves::new(bounds, Some(rule)).explore();
-    let (name, _) = explored.broken.as_ref().expect("nothing goes wrong without the rule");
-    println!("{rule:?}: {name}, after {} steps", explored.way().len());
-    assert!(name.starts_with(invariant), "{explored}");
+fn fails_without(rule: Rule, bounds: Bounds, invariant: Invariant) {
+    fails_after(&[], rule, bounds, invariant);
+}
+
+fn fails_after(way: &[Action], rule: Rule, bounds: Bounds, invariant: Invariant) {
+    let explored = Moves::new(bounds, Some(rule)).after(way).looking_at(invariant).explore();
+    println!("{rule:?}: {explored}");
+    assert!(explored.broken.is_some(), "nothing goes wrong without the rule");
+    let (all, way) = (Moves::new(bounds, None), [way, &explored.way()].concat());
+    let mut state = State::founded(&bounds);
+    for action in &way {
+        state = all.next(&state, action).unwrap_or(state);
+        assert!(all.ends_well(&state), "the same steps go wrong with the rule, too");
+    }
 }
 
 #[test]
@@ -29,6 +64,12 @@ fn a_plan_ends_whenever_a_node_stops() {
 #[test]
 fn a_plan_ends_whenever_a_node_is_lost() {
     holds(Bounds { losses: 1, ..PLAN });
+}
+
+#[test]
+fn a_partition_is_repaired_or_recovered_whenever_two_nodes_are_lost() {
+    let taken = holds(Bounds { losses: 2, ..PLAN });
+    assert!(taken.repairs > 0 && taken.recoveries > 0, "{taken:?}");
 }
 
 #[test]
@@ -53,65 +94,139 @@ fn late_commands_and_orders_do_no_harm() {
 
 #[test]
 fn a_second_plan_or_a_rollback_may_follow_at_any_time() {
-    holds(Bounds { plans: 2, ..PLAN });
+    assert!(holds(Bounds { plans: 2, ..PLAN }).rollbacks > 0);
 }
 
 #[test]
 fn without_rule_copies_are_compared() {
-    fails_without(Rule::CopiesAreCompared, Bounds { wrong_copies: 1, ..PLAN }, "I8");
+    fails_without(Rule::CopiesAreCompared, Bounds { wrong_copies: 1, ..PLAN }, Invariant::I8);
 }
 
 #[test]
 fn without_rule_copies_come_first() {
-    fails_without(Rule::CopiesComeFirst, PLAN, "I8");
+    fails_without(Rule::CopiesComeFirst, PLAN, Invariant::I8);
 }
 
 #[test]
 fn without_rule_new_voters_are_caught_up() {
-    fails_without(Rule::NewVotersAreCaughtUp, Bounds { losses: 1, ..PLAN }, "I8");
+    fails_without(Rule::NewVotersAreCaughtUp, Bounds { losses: 1, ..PLAN }, Invariant::I8);
 }
 
 #[test]
 fn without_rule_old_owners_follow() {
-    fails_without(Rule::OldOwnersFollow, PLAN, "I9");
+    fails_without(Rule::OldOwnersFollow, PLAN, Invariant::I9);
 }
 
 #[test]
 fn without_rule_leaders_hand_over() {
-    fails_without(Rule::LeadersHandOver, PLAN, "I12");
+    fails_without(Rule::LeadersHandOver, PLAN, Invariant::I12);
 }
 
 #[test]
 fn without_rule_old_views_keep_still() {
-    fails_without(Rule::OldViewsKeepStill, Bounds { old_views: 1, ..PLAN }, "I9");
+    fails_without(Rule::OldViewsKeepStill, Bounds { old_views: 1, ..PLAN }, Invariant::I9);
 }
 
 #[test]
 fn without_rule_grace_is_kept() {
-    fails_without(Rule::GraceIsKept, PLAN, "grace");
+    fails_without(Rule::GraceIsKept, PLAN, Invariant::Grace);
 }
 
 #[test]
 fn without_rule_owners_are_compared_again() {
-    fails_without(Rule::OwnersAreComparedAgain, PLAN, "I9");
+    fails_without(Rule::OwnersAreComparedAgain, PLAN, Invariant::I9);
 }
 
 #[test]
 fn without_rule_group_0_goes_first() {
-    fails_without(Rule::Group0GoesFirst, PLAN, "I9");
+    fails_without(Rule::Group0GoesFirst, PLAN, Invariant::I9);
 }
 
 #[test]
 fn without_rule_removal_is_proven() {
-    fails_without(Rule::RemovalIsProven, PLAN, "I9");
+    fails_without(Rule::RemovalIsProven, PLAN, Invariant::I9);
 }
 
 #[test]
 fn without_rule_orders_are_repeated() {
-    fails_without(Rule::OrdersAreRepeated, Bounds { stops: 1, ..PLAN }, "I12");
+    fails_without(Rule::OrdersAreRepeated, Bounds { stops: 1, ..PLAN }, Invariant::I12);
 }
 
 #[test]
 fn without_rule_the_lost_are_not_waited_for() {
-    fails_without(Rule::TheLostAreNotWaitedFor, Bounds { losses: 1, ..PLAN }, "I12");
+    fails_without(Rule::TheLostAreNotWaitedFor, Bounds { losses: 1, ..PLAN }, Invariant::I12);
+}
+
+#[test]
+fn without_rule_targets_are_learners() {
+    fails_without(Rule::TargetsAreLearners, PLAN, Invariant::I8);
+}
+
+#[test]
+fn without_rule_mismatch_aborts() {
+    fails_without(Rule::MismatchAborts, Bounds { wrong_copies: 1, ..PLAN }, Invariant::I12);
+}
+
+#[test]
+fn without_rule_staying_voters_are_healthy() {
+    fails_without(Rule::StayingVotersAreHealthy, Bounds { stops: 1, ..PLAN }, Invariant::Gate);
+}
+
+#[test]
+fn without_rule_lag_is_checked_again() {
+    fails_without(Rule::LagIsCheckedAgain, Bounds { writes: 2, ..PLAN }, Invariant::Gate);
+}
+
+#[test]
+fn without_rule_publication_is_conditional() {
+    fails_without(Rule::PublicationIsConditional, Bounds { delays: 1, ..PLAN }, Invariant::I8);
+}
+
+#[test]
+fn without_rule_majorities_are_recovered() {
+    fails_without(
+        Rule::MajoritiesAreRecovered,
+        Bounds { plans: 0, losses: 2, ..PLAN },
+        Invariant::I12,
+    );
+}
+
+#[test]
+fn without_rule_swaps_are_joint() {
+    fails_without(Rule::SwapsAreJoint, Bounds { writes: 1, losses: 1, ..PLAN }, Invariant::I1);
+}
+
+#[test]
+fn without_rule_owners_are_healthy() {
+    fails_without(Rule::OwnersAreHealthy, Bounds { losses: 1, ..PLAN }, Invariant::I9);
+}
+
+#[test]
+fn without_rule_orders_name_the_replica() {
+    fails_without(Rule::OrdersNameTheReplica, Bounds { plans: 2, ..PLAN }, Invariant::I9);
+}
+
+#[test]
+fn without_rule_cancel_comes_before_publication() {
+    fails_without(Rule::CancelComesBeforePublication, PLAN, Invariant::I7);
+}
+
+#[test]
+fn without_rule_cancel_drops_learners() {
+    fails_without(Rule::CancelDropsLearners, PLAN, Invariant::I12);
+}
+
+#[test]
+fn without_rule_repairs_go_first() {
+    fails_without(Rule::RepairsGoFirst, Bounds { losses: 1, ..PLAN }, Invariant::I12);
+}
+
+#[test]
+fn without_rule_steps_are_expected() {
+    fails_after(
+        &UNTIL_RETIREMENT,
+        Rule::StepsAreExpected,
+        Bounds { plans: 2, stops: 2, delays: 1, ..PLAN },
+        Invariant::I9,
+    );
 }
