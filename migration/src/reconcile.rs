@@ -32,6 +32,16 @@ impl Desired {
         Self { voters: owners.to_vec(), learners }
     }
 
+    /// The same without the learners that must wait, since their node holds another member of the group. A recovered
+    /// partition may be led by a replica that is to go, and a repair may want a new one on that node.
+    #[must_use]
+    pub fn beside(mut self, members: &[Member]) -> Self {
+        self.learners.retain(|learner| {
+            members.contains(learner) || members.iter().all(|member| member.node != learner.node)
+        });
+        self
+    }
+
     fn members(&self) -> impl Iterator<Item = &Member> {
         self.voters.iter().chain(&self.learners)
     }

@@ -193,6 +193,7 @@ impl<R> Core<R> {
                 Some(_) => Desired::of(view.members(group), moves.iter().map(|open| &open.moved)),
                 None => view.desired(group),
             };
+            let desired = desired.beside(&replica.configuration().members);
             let step = match reconcile(&desired, &observed) {
                 Next::Step(step) => Some(step),
                 Next::Wait(_) if turn.faults.publish_unverified() => {

@@ -122,7 +122,7 @@ impl Moves {
         if observed.is_joint() && self.lacks(Rule::LeadersHandOver) {
             return Some(GroupStep::LeaveJoint);
         }
-        let mut desired = view.desired(partition_group());
+        let mut desired = view.desired(partition_group()).beside(&configuration.members);
         let goes = |learner: &Member| {
             view.plans.iter().any(|plan| {
                 let is_over = self.lacks(Rule::OldOwnersFollow) || plan.is_grace_over(u64::MAX, 0);

@@ -4,8 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use super::bench::{Bench, member, node};
-use crate::ids::ReplicaId;
+use crate::ids::{Member, ReplicaId};
 use crate::observed::{CopyTrouble, Verification};
+use crate::reconcile::Desired;
 
 fn numbers(words: &[&str]) -> Vec<u64> {
     words.iter().filter_map(|word| word.parse().ok()).collect()
@@ -117,4 +118,13 @@ fn every_scenario_goes_as_written() {
         }
     }
     assert!(count >= 9, "{count} scenarios were found");
+}
+
+#[test]
+fn a_learner_waits_until_its_node_holds_no_other_member() {
+    let second = Member { replica: ReplicaId(9), ..member(4) };
+    let desired = Desired { voters: vec![member(3)], learners: vec![second] };
+    assert_eq!(desired.clone().beside(&[member(3), member(4)]).learners, []);
+    assert_eq!(desired.clone().beside(&[member(3)]), desired);
+    assert_eq!(desired.clone().beside(&[member(3), second]), desired);
 }
