@@ -11,7 +11,7 @@
 //! | 3 | keys expire, writes can be repeated, counted and made together, and all copies are compared regularly |
 //! | 4 | keys can be watched, clients have tokens, followers serve reads, and several plans may move a partition at once |
 //! | 5 | backups can be restored, a cluster can be made read-only and mirrored, and nodes tell each other what they served |
-//! | 6 | a partition that has lost its majority between the swaps of two plans can be recovered, and its nodes are waited for |
+//! | 6 | a partition that loses its majority while two plans move it can be recovered, and its nodes are waited for |
 
 use std::fmt;
 

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use migration::{Member, ReplicaId, Step};
+use migration::{Member, ReplicaId, Stage, Step};
 use placement::{NodeId, NodeName, PartitionId};
 use serde::{Deserialize, Serialize};
 
@@ -190,6 +190,11 @@ fn start_anew(
         };
         if state.level >= Level::FOURTH {
             moved.begin_anew(at_ms);
+        }
+        let waits = moved.stage.step() == Some(Step::Pending);
+        if state.level >= Level::SIXTH && waits && moved.gain == Some(renamed) {
+            // Its copy is there. While the move waited for its turn, the group would remove that, and its id for good.
+            moved.stage = Stage::Running(Step::Copying);
         }
     }
     state.plans = plans;

@@ -185,3 +185,18 @@ fn a_partition_that_is_stuck_between_the_swaps_of_two_plans_can_be_recovered() {
         assert_eq!(outcome == done(), level == Level::SIXTH, "{level}: {outcome:?}");
     }
 }
+
+#[test]
+fn a_survivor_that_a_waiting_move_will_need_stays_in_its_group() {
+    let mut log = Log::new(3);
+    let superseded = log.plan(&[log.replace(1, 11)]);
+    log.verify(superseded);
+    let moved = &log.state.plan(superseded).unwrap().moves[0];
+    let (partition, left) = (moved.partition, moved.gain.unwrap());
+    log.plan(&[Change::ReplaceLost { old: id(1), new: log.spec(11) }]);
+    log.set_health(2, Health::Down);
+    assert_eq!(log.give(recover(&[1, 2], &[(partition, left.replica)])), done());
+    let (survivor, _) = log.state.survivor(partition).unwrap();
+    assert!(log.state.comes_back(survivor.member));
+    assert!(log.state.participants(GroupId::of_partition(partition)).contains(&survivor.member));
+}
