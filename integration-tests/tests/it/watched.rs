@@ -213,6 +213,37 @@ async fn a_watch_goes_on_at_once_at_any_other_node() -> anyhow::Result<()> {
     cluster.finish()
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn watchers_that_go_on_while_no_copy_can_be_reached_leave_their_node_alive()
+-> anyhow::Result<()> {
+    let mut cluster =
+        Cluster::start(ClusterOptions { partitions: 1, ..Default::default() }).await?;
+    let spare = cluster.add_spare("z1").await?;
+    let address = cluster.node(spare).client_address();
+    // It keeps the spare following the partition.
+    let client = Client::new(&[address.parse()?], ClientOptions::default());
+    let mut first =
+        Box::pin(client.watch(WatchOptions { prefix: "{t}/".into(), ..Default::default() }));
+    let Some(Ok(Watched::Token(token))) = first.next().await else { bail!("it has no token") };
+    let from = format!("&from={token}");
+    kvctl_ok(&cluster, &["put", "{t}/1", "value"]).await?;
+    watch_until(&address, &from, "", "{t}/1").await?;
+
+    cluster.nodes()[..spare].iter().try_for_each(|node| node.kill())?;
+    let mut watchers = JoinSet::new();
+    for _ in 0..4 * std::thread::available_parallelism()?.get() {
+        let (address, from) = (address.clone(), from.clone());
+        watchers.spawn(async move { watch_until(&address, &from, "", "{t}/1").await });
+    }
+    hold(Duration::from_secs(1)).await;
+    cluster.ask(spare, "/livez").await?;
+    cluster.nodes()[..spare].iter().try_for_each(|node| node.start())?;
+    for told in watchers.join_all().await {
+        told?;
+    }
+    cluster.finish()
+}
+
 /// Watches until a token comes after this text, and hangs up. Returns what was told, and the token.
 async fn watch_until(
     address: &str,

@@ -9,13 +9,11 @@ use placement::{NodeId, PartitionId};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::token::History;
-use super::{Shared, State, teller_of};
+use super::{PAUSE, Shared, State, teller_of};
 use crate::events::{EventCursor, EventsFound};
 
 /// A node that has nothing to tell answers after this long.
 const WAIT: Duration = Duration::from_secs(1);
-/// Pause before others are asked in place of those that could not tell.
-const PAUSE: Duration = Duration::from_millis(50);
 /// How long after an event its watchers get a token.
 const TICK: Duration = Duration::from_millis(250);
 /// How often they get one if nothing happens.

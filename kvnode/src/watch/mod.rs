@@ -17,7 +17,7 @@ use kvcore::{LogIndex, Version};
 use placement::{NodeId, PartitionId, key_tag};
 use thiserror::Error;
 use tokio::sync::Notify;
-use tokio::time::timeout_at;
+use tokio::time::{sleep, timeout_at};
 
 use crate::events::{EventCursor, PartitionNews};
 use crate::router::{Kept, RequestError, Router};
@@ -33,6 +33,8 @@ use reader::Reader;
 const KEPT_AT_ONCE: usize = 64;
 /// How long a node is waited for that may tell what happened earlier.
 const HISTORY_WAIT: Duration = Duration::from_secs(1);
+/// Pause before others are asked in place of those that could not tell.
+const PAUSE: Duration = Duration::from_millis(50);
 
 /// Why nobody can watch.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -422,7 +424,14 @@ impl Watching {
         }
         let wait_until = deadline.min(Instant::now() + HISTORY_WAIT);
         let asked = by_node.into_iter().map(|(node, all)| router.events(node, all, wait_until));
-        for found in join_all(asked).await {
+        let all = join_all(asked).await;
+        if all.iter().all(|found| found.news.is_empty() && found.gone.is_empty())
+            && !self.earlier.is_empty()
+        {
+            // Nodes that cannot be reached fail without a wait, and whoever asks them would keep its thread.
+            sleep(PAUSE).await;
+        }
+        for found in all {
             if !found.gone.is_empty() {
                 return false;
             }
