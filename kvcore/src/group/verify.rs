@@ -340,8 +340,8 @@ impl<R> Replica<R> {
             // Others may differ that were not asked.
             Verification::Agreed { .. } => {}
         }
-        let differ = self.verifier.difference.is_some();
         let compared = self.log().record.compared;
+        let differ = self.verifier.difference.is_some() || (compared.differ && !is_complete);
         // A replica that came by a copy does not know when the others were compared.
         let is_news =
             asked.is_scrub() || differ != compared.differ || (is_complete && compared.at_ms == 0);
