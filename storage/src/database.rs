@@ -240,11 +240,15 @@ fn open_engine(
         DB::open_cf_descriptors(&options, &store, options::families(settings, compacts)?)
     };
     let was_copying = !snapshot::list(path).map_err(io)?.is_empty();
-    let opened = match synced::mark(path, synced::MANIFEST).filter(|_| was_copying) {
-        Some(synced) => manifest::open_after_ingestion(&store, synced, open).map_err(io)?,
-        None => open(),
-    };
-    opened.map_err(|source| match is_in_the_data(&source) {
+    if let Some(synced) = synced::mark(path, synced::MANIFEST).filter(|_| was_copying) {
+        let inspect = || {
+            let (options, families) =
+                (options::database(settings, false)?, options::families(settings, false)?);
+            DB::open_cf_descriptors_read_only(&options, &store, families, false)
+        };
+        manifest::take_back_ingestion(&store, synced, inspect).map_err(io)?;
+    }
+    open().map_err(|source| match is_in_the_data(&source) {
         true => OpenError::Damaged { path: path.clone(), source: Damage::Engine(source) },
         false => OpenError::Unavailable { path: path.clone(), source },
     })

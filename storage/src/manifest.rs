@@ -33,50 +33,67 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
     Ok(())
 }
 
-/// Opens a store in which the sync of an ingestion may have failed. RocksDB then deletes the table files, but leaves
-/// their record in the manifest, and misses them at every start.
+/// Takes back an ingestion whose sync has failed. RocksDB then deletes the table files, but leaves their record in the
+/// manifest. `inspect` opens the store for reading only: opened for writing, it would carry the record over for good.
 ///
 /// Records behind the mark are dropped, the newest first, for as long as a table file is missing. No copy in use rests
-/// on them, and without that of a flush or a compaction RocksDB opens only if it still has their input. If it does not
-/// open, the manifest is put back.
-pub(super) fn open_after_ingestion(
+/// on them, and without that of a flush or a compaction the store is whole only if it still has their input. If it never is,
+/// the manifest is put back.
+pub(super) fn take_back_ingestion(
     store: &Path,
     synced: Position,
-    open: impl Fn() -> Result<DB, rocksdb::Error>,
-) -> io::Result<Result<DB, rocksdb::Error>> {
-    let misses_a_table = |error: &rocksdb::Error| error.as_ref().contains(".sst: No such file");
-    let mut refusal = match open() {
-        Err(error) if misses_a_table(&error) => error,
-        opened => return Ok(opened),
-    };
+    inspect: impl Fn() -> Result<DB, rocksdb::Error>,
+) -> io::Result<()> {
     let Some((_, path)) = current(store)?.filter(|(log, _)| *log == synced.log) else {
-        return Ok(Err(refusal));
+        return Ok(());
     };
     let (bytes, file) = (fs::read(&path)?, File::options().write(true).open(&path)?);
-    let mut kept = bytes.len();
-    for offset in
-        wal::offsets(&bytes).into_iter().rev().take_while(|at| *at as u64 >= synced.offset)
-    {
+    let mut unmarked = wal::offsets(&bytes);
+    unmarked.retain(|offset| *offset as u64 >= synced.offset);
+    if unmarked.is_empty() || judge(store, inspect())? != Found::TableMissing {
+        return Ok(());
+    }
+    let (mut kept, mut found) = (bytes.len(), Ok(Found::TableMissing));
+    while let (Ok(Found::TableMissing), Some(offset)) = (&found, unmarked.pop()) {
         kept = offset;
         file.set_len(kept as u64)?;
-        match open() {
-            Ok(db) => {
-                tracing::warn!(
-                    "the disk failed while a copy was put in place; it will be taken again"
-                );
-                return Ok(Ok(db));
-            }
-            Err(error) if misses_a_table(&error) => {}
-            Err(error) if is_in_the_data(&error) => break,
-            Err(error) => {
-                refusal = error;
-                break;
-            }
+        found = judge(store, inspect());
+    }
+    match found {
+        Ok(Found::Whole) => {
+            tracing::warn!("the disk failed while a copy was put in place; it will be taken again");
+        }
+        Ok(Found::TableMissing | Found::OtherDamage) | Err(_) => {
+            file.write_all_at(&bytes[kept..], kept as u64)?;
         }
     }
-    file.write_all_at(&bytes[kept..], kept as u64)?;
-    file.sync_all()?;
-    Ok(Err(refusal))
+    file.sync_all().and(found.map(drop))
+}
+
+/// What a look at the store finds.
+#[derive(PartialEq, Eq)]
+enum Found {
+    Whole,
+    TableMissing,
+    OtherDamage,
+}
+
+fn judge(store: &Path, opened: Result<DB, rocksdb::Error>) -> io::Result<Found> {
+    let tables = match opened.and_then(|db| db.live_files()) {
+        Ok(tables) => tables,
+        Err(error) if error.as_ref().contains(".sst: No such file") => {
+            return Ok(Found::TableMissing);
+        }
+        Err(error) if is_in_the_data(&error) => return Ok(Found::OtherDamage),
+        Err(error) => return Err(io::Error::other(error)),
+    };
+    // RocksDB itself looks at the first sixteen.
+    for table in tables {
+        if !store.join(table.name.trim_start_matches('/')).try_exists()? {
+            return Ok(Found::TableMissing);
+        }
+    }
+    Ok(Found::Whole)
 }
 
 /// Makes the manifest durable and returns where it ends, unless that is at the mark.

@@ -24,6 +24,10 @@ fn manifest(directory: &Path) -> PathBuf {
 fn ingested() -> (Fixture, TempDir) {
     let mut fixture = Fixture::with_replica(1);
     fixture.put(1, KEY, record(1, b"v"));
+    ingested_into(fixture)
+}
+
+fn ingested_into(fixture: Fixture) -> (Fixture, TempDir) {
     let manifest = build(&fixture).manifest;
     let chunks = chunks(&fixture, &manifest);
     let mut installer =
@@ -72,6 +76,22 @@ fn an_ingestion_whose_sync_failed_is_taken_back() {
     let (fixture, before) = ingested();
     fs::copy(manifest(fixture.directory.path()), manifest(before.path())).unwrap();
     assert!(has_its_record(before.path()));
+}
+
+#[test]
+fn it_is_taken_back_although_rocksdb_opens_without_a_look_at_its_files() {
+    let mut fixture = Fixture::with_replica(1);
+    for version in 1..=3 {
+        fixture.put(1, KEY, record(version, b"v"));
+        fixture.flush();
+    }
+    let (fixture, before) = ingested_into(fixture);
+    fs::copy(manifest(fixture.directory.path()), manifest(before.path())).unwrap();
+    // With so few it looks at two.
+    let settings = crate::StorageSettings { open_files_max: 20, ..Default::default() };
+    let (database, ..) = crate::Database::open(before.path(), settings).unwrap();
+    assert!(database.get(PARTITION, Generation(1), KEY).unwrap().is_some());
+    assert_eq!(database.get(PARTITION, FRESH, KEY).unwrap(), None);
 }
 
 #[test]
