@@ -261,7 +261,7 @@ fn restore<R: Records>(
     restored: Vec<Restored>,
 ) -> Result<WriteOutcome, R::Error> {
     // A counter that came to its end would end the partition.
-    if above > state.version && above <= Version::RAISED_MAX {
+    if above > state.version && above.get() < COUNTER_MAX {
         events::leap(state, records, above);
     }
     for Restored { key, value, content_type, expires_at_ms } in restored {

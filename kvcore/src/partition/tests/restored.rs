@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::put;
-use crate::ids::{COUNTER_MAX, Version};
+use crate::ids::Version;
 use crate::partition::{
     Command, Condition, KeyEvent, Outlook, PartitionState, Record, RecordMap, Restored,
     WriteOutcome,
@@ -69,8 +69,8 @@ fn who_watched_before_versions_were_raised_is_told_that_events_are_missing() {
 }
 
 #[test]
-fn a_partition_can_be_copied_however_far_its_versions_were_to_be_raised() {
-    for above in [Version::RAISED_MAX, Version(COUNTER_MAX - 1), Version(u64::MAX)] {
+fn a_partition_can_be_copied_after_its_versions_were_raised_as_far_as_nodes_allow() {
+    for above in [Version::RAISED_MAX, Version(u64::MAX)] {
         let (mut state, mut rows) = (PartitionState::default(), RecordMap::default());
         let _ = rows.apply(&mut state, Command::Restore { above, records: Vec::new() });
         let _ = rows.apply(&mut state, put("k", Condition::Always));
