@@ -14,6 +14,8 @@ use tokio::time::timeout;
 
 /// Reads at a time.
 const TURNS: usize = 16;
+/// Reads that wait without a turn. They may merely be slow, and bring their values after all.
+const ASIDE_MAX: usize = 48;
 /// The first read of a partition keeps its turn for so long.
 const PATIENCE: Duration = Duration::from_millis(100);
 
@@ -21,6 +23,7 @@ const PATIENCE: Duration = Duration::from_millis(100);
 pub(super) struct ReadTurns {
     /// None where there is one for each key.
     turns: Option<Semaphore>,
+    aside: Semaphore,
     /// Set once the first read of a partition has ended.
     tried: Mutex<HashMap<Option<PartitionId>, Arc<OnceCell<()>>>>,
 }
@@ -28,7 +31,11 @@ pub(super) struct ReadTurns {
 impl ReadTurns {
     /// For a batch about so many keys.
     pub fn new(keys: usize) -> Self {
-        Self { turns: (keys > TURNS).then(|| Semaphore::new(TURNS)), tried: Mutex::default() }
+        Self {
+            turns: (keys > TURNS).then(|| Semaphore::new(TURNS)),
+            aside: Semaphore::new(ASIDE_MAX),
+            tried: Mutex::default(),
+        }
     }
 
     /// Runs a read when it is its turn.
@@ -43,8 +50,8 @@ impl ReadTurns {
         let go_ahead = async {
             let turn = turns.acquire().await;
             answer = timeout(PATIENCE, &mut read).await.ok();
-            drop(turn);
             if answer.is_none() {
+                let _place = self.aside.try_acquire().ok().or(turn.ok());
                 answer = Some((&mut read).await);
             }
         };
