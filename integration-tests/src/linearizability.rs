@@ -175,7 +175,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Operations that had a request of their own, were answered and checked.
+    /// Operations that had a request of their own, and were checked.
     pub fn requests(&self) -> usize {
         let Self { verdict: keys, journals, set, .. } = self;
         let of_journals = journals.entered + journals.refused + journals.reads;
@@ -219,7 +219,11 @@ pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
     let ran = started.elapsed();
     let mut history = gather(clients.hot_keys).await?;
     let calls = gather(clients.journals).await?;
-    let accesses = gather(clients.registers).await?;
+    let mut accesses = gather(clients.registers).await?;
+    if struck.is_ok() && !accesses.is_empty() {
+        let reader = RegisterClient::new(0, &cluster, SmallRng::seed_from_u64(0), clock);
+        accesses.extend(reader.read_all().await?);
+    }
     let (faults, amid_moves) = (nemesis.struck().clone(), nemesis.amid_moves());
     let plans = nemesis.plans().to_vec();
     let late = nemesis.into_seen();
@@ -237,6 +241,7 @@ pub async fn run(options: &RunOptions) -> anyhow::Result<Report> {
     let registers = registers::check(accesses)?;
     // Only now: a wrong answer is worse news than a cluster that has stopped serving.
     struck?;
+    ensure!(options.batch_clients == 0 || registers.writes > 0, "no batch has written anything");
     let set = clients.set.join_next().await.transpose()?.transpose()?.unwrap_or_default();
     let journals = journals::check(&cluster.addresses(), calls).await?;
     let events = match watching {

@@ -7,7 +7,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, bail, ensure};
 use kvapi::LocateAnswer;
@@ -22,7 +22,7 @@ use rand::seq::index::sample;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::checker::versioned::{self, Did, Expected, NEVER};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, READY_DEADLINE};
 use crate::history::{Call, Outcome, RunClock};
 use crate::wire::{Exchange, Request, Wire};
 
@@ -109,17 +109,44 @@ impl RegisterClient {
                 }
             };
             let calls: Vec<_> = registers.into_iter().map(|it| (it, self.choose(it))).collect();
-            let called = self.clock.now().unsigned_abs();
-            let outcomes = self.ask(node, &calls).await?;
-            let returned = self.clock.now().unsigned_abs();
-            for ((register, call), outcome) in calls.into_iter().zip(outcomes) {
-                if let Outcome::Found { version, .. } | Outcome::Written(version) = outcome {
-                    self.versions[register] = Some(version);
-                }
-                history.push(Access { register, call, outcome, called, returned });
-            }
+            history.extend(self.access(node, calls).await?);
         }
         Ok(history)
+    }
+
+    /// Reads every register, so that no write is lost unseen.
+    pub async fn read_all(mut self) -> anyhow::Result<Vec<Access>> {
+        let mut history = Vec::new();
+        let until = Instant::now() + READY_DEADLINE;
+        let mut unread: Vec<_> = (0..TAGS * KEYS).map(|register| (register, Call::Get)).collect();
+        while !unread.is_empty() {
+            ensure!(Instant::now() < until, "{} registers cannot be read in the end", unread.len());
+            let some = unread.split_off(unread.len().saturating_sub(KEYS));
+            let reads = self.access(0, some).await?;
+            let failed = reads
+                .iter()
+                .filter(|it| matches!(it.outcome, Outcome::Unknown | Outcome::NotApplied));
+            unread.extend(failed.map(|it| (it.register, it.call)));
+            history.extend(reads);
+        }
+        Ok(history)
+    }
+
+    async fn access(
+        &mut self,
+        node: usize,
+        calls: Vec<(usize, Call)>,
+    ) -> anyhow::Result<Vec<Access>> {
+        let called = self.clock.now().unsigned_abs();
+        let outcomes = self.ask(node, &calls).await?;
+        let returned = self.clock.now().unsigned_abs();
+        let accesses = calls.into_iter().zip(outcomes).map(|((register, call), outcome)| {
+            if let Outcome::Found { version, .. } | Outcome::Written(version) = outcome {
+                self.versions[register] = Some(version);
+            }
+            Access { register, call, outcome, called, returned }
+        });
+        Ok(accesses.collect())
     }
 
     /// Who is taken for the leader of a tag. Every other time a node is asked.
@@ -249,10 +276,24 @@ fn versioned(accesses: &[Access]) -> anyhow::Result<Vec<versioned::Operation>> {
             }
             (None, Outcome::Found { version, .. }) => Did::Read(Some(Version(version))),
             (None, Outcome::Absent | Outcome::Refused(None)) => Did::Read(None),
-            // Any other version may be that of a write without an answer, which nobody has read.
             (None, Outcome::Refused(Some(version))) if versions.contains(&version) => {
                 ensure!(condition_of(call) != Some(version), "{call:?} was refused, and was true");
                 Did::Read(Some(Version(version)))
+            }
+            (None, Outcome::Refused(Some(version))) => {
+                let is_unseen = |value| !version_of.contains_key(&value);
+                let explains = |it: &Access| {
+                    it.outcome == Outcome::Unknown
+                        && it.called <= returned
+                        && it.call.value().is_some_and(is_unseen)
+                };
+                let is_possible =
+                    Some(version) > condition_of(call) && accesses.iter().any(explains);
+                ensure!(
+                    is_possible,
+                    "{call:?} was refused for version {version}, which nobody wrote"
+                );
+                continue;
             }
             (None, _) => continue,
         };
@@ -292,6 +333,7 @@ mod tests {
         assert!(!is_legal(&[put(Outcome::Written(20)), swap(Outcome::Written(30))]));
         assert!(!is_legal(&[put(Outcome::NotApplied), read(2, 20)]));
         assert!(!is_legal(&[swap(Outcome::Refused(Some(10)))]));
+        assert!(!is_legal(&[swap(Outcome::Refused(Some(20)))]));
         assert!(!is_legal(&[(Call::Get, Outcome::Absent)]));
     }
 }

@@ -76,6 +76,7 @@ impl SetClient {
             }
             hold(PACE).await;
         }
+        ensure!(self.known.listings > 0, "no listing came to its end under faults");
         for lister in self.listers {
             let look = async move || list(&lister, ScanOrder::Key).await;
             self.known.check(wait_for("a last listing", READY_DEADLINE, look).await?)?;
