@@ -8,11 +8,15 @@ CARGO := scripts/cargo
 PROFILE := --release
 # Deliberate faults, which only tests have.
 FAULTS := --features kvnode/faults,integration-tests/faults
-# Optimising the largest crate takes longer than its unit tests do without.
-UNIT := --workspace $(FAULTS) --locked --lib --bin bench --test model --config profile.release.package.kvnode.opt-level=0
+# Optimising these crates takes longer than their tests do without.
+unoptimised = $(foreach crate,$(1),--config profile.release.package.$(crate).opt-level=0)
+UNIT := --workspace $(FAULTS) --locked $(call unoptimised,kvnode kvctl bench) --lib --bin bench --test model
+# Most stories run the programs as they are released; only the node with deliberate faults is slower.
+STORIES := --workspace --features kvnode/faults --locked $(call unoptimised,kvnode integration-tests)
 DIR ?= ringkv-dev
 
-.PHONY: all run test setup build programs fmt-check clippy deny unit processes clients alerts docs dist audit chaos bench clean
+.PHONY: all run test setup build programs fmt-check clippy deny unit processes clients alerts docs dist audit
+.PHONY: long-runs cuts soak model mutants schemathesis chaos bench clean
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
 
@@ -24,6 +28,7 @@ run: setup programs
 
 ## make test: everything that CI runs.
 test: setup fmt-check clippy deny alerts unit processes clients
+	@scripts/mutants --check
 
 setup:
 	@scripts/setup
@@ -35,7 +40,7 @@ programs:
 
 # The programs last: the tests need them as they are released, beside the node with deliberate faults.
 build: setup
-	$(CARGO) build $(PROFILE) --workspace --bins --examples --bench lookup --test it $(FAULTS) --locked
+	$(CARGO) build $(PROFILE) $(STORIES) --test it --bin kvnode-faults --example fake_node
 	$(CARGO) test $(PROFILE) $(UNIT) --no-run
 	$(MAKE) programs
 
@@ -52,13 +57,13 @@ deny: setup
 # Unit, property and simulator tests; the last in its own process, since it uses all cores.
 unit: build
 	$(CARGO) test $(PROFILE) $(UNIT)
-	$(CARGO) test $(PROFILE) --workspace $(FAULTS) --locked --doc
+	$(CARGO) test $(PROFILE) $(STORIES) --doc
 
 # Real processes on loopback, few at a time: each test starts a cluster.
 processes: build
 	@scripts/setup chromium=chromium chromedriver=chromium-driver
 	KVNODE_PREVIOUS="$$(scripts/previous)" MOTO_SERVER="$$(scripts/moto)" \
-	  $(CARGO) test $(PROFILE) --workspace $(FAULTS) --locked --test it -- --test-threads 2
+	  $(CARGO) test $(PROFILE) $(STORIES) --test it -- --test-threads 2
 
 ## make clients: the clients in other languages, against local clusters.
 clients: setup programs
@@ -80,11 +85,36 @@ dist: setup programs
 audit: setup
 	@scripts/deny advisories
 
-## make chaos: the long runs under faults, about forty minutes; RINGKV_SEED=N repeats a plan.
-chaos: build
+# The programs of the long runs, all optimised.
+long-runs: setup
+	$(CARGO) build $(PROFILE) --workspace --bins --features kvnode/faults --locked
+	$(MAKE) programs
+
+## make cuts: networks that are cut and slow, between processes and between containers; needs root.
+cuts: long-runs
+	scripts/cuts "$(CARGO_TARGET_DIR)/release" --rounds 2
+
+## make soak: six hours under all kinds of faults, with a line about every five minutes; SOAK=--help tells more.
+soak: long-runs
+	scripts/own-network "$(CARGO_TARGET_DIR)/release/soak" --seed "$${RINGKV_SEED:-$$RANDOM}" $(SOAK)
+
+## make model: every state of a small cluster with two plans and two crashes.
+model: setup
+	$(CARGO) build $(PROFILE) --workspace --example model --locked
+	"$(CARGO_TARGET_DIR)/release/examples/model"
+
+## make mutants: shows that the tests notice each of a list of deliberate faults.
+mutants: setup
+	scripts/mutants
+
+## make schemathesis: requests that are made up from /openapi.json, and answers held against it.
+schemathesis: setup programs
+	@scripts/schemathesis "$(CARGO_TARGET_DIR)/release"
+
+## make chaos: the long runs under faults, about an hour; RINGKV_SEED=N repeats a plan.
+chaos: long-runs cuts
 	"$(CARGO_TARGET_DIR)/release/linearizability" --seed "$${RINGKV_SEED:-$$RANDOM}" --operations 20000
 	"$(CARGO_TARGET_DIR)/release/linearizability" --seed "$${RINGKV_SEED:-$$RANDOM}" --operations 20000 --plans
-	scripts/own-network "$(CARGO_TARGET_DIR)/release/linearizability" --seed "$${RINGKV_SEED:-$$RANDOM}" --cuts --plans
 	"$(CARGO_TARGET_DIR)/release/kills" --kills 21 --partitions 256
 	"$(CARGO_TARGET_DIR)/release/absence" --mebibytes 256
 	"$(CARGO_TARGET_DIR)/release/counter"
