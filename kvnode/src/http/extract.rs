@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use axum::body::HttpBody;
 use axum::extract::{FromRequest, FromRequestParts, Query, Request};
 use axum::response::{IntoResponse, Response};
 use http::Uri;
@@ -12,6 +13,7 @@ use http::request::Parts;
 use kvapi::ProblemCode;
 use kvapi::headers::KV_TIMEOUT_MS;
 use kvapi::paths::is_encoded_text;
+use kvapi::plans::ClearRequest;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -102,6 +104,21 @@ impl<T: DeserializeOwned> FromRequest<Arc<App>> for Json<T> {
 
     async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, Refusal> {
         json(request, app, JSON_BYTES_MAX).await.map(Self)
+    }
+}
+
+/// The body of an order that has nothing to say: an empty document, or none under the same content type.
+#[derive(Debug)]
+pub struct EmptyJson;
+
+impl FromRequest<Arc<App>> for EmptyJson {
+    type Rejection = Refusal;
+
+    async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, Refusal> {
+        if is_json(request.headers()) && request.body().size_hint().exact() == Some(0) {
+            return Ok(Self);
+        }
+        json(request, app, JSON_BYTES_MAX).await.map(|ClearRequest {}| Self)
     }
 }
 

@@ -18,7 +18,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use super::app::App;
-use super::extract::{Deadline, Json, NoParams, Params};
+use super::extract::{Deadline, EmptyJson, Json, NoParams, Params};
 use super::problem::{Refusal, of_order, refuse};
 use crate::describe::{plans as describe, preview};
 use crate::orders::{self, OrderError};
@@ -78,7 +78,7 @@ pub async fn clear(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
-    Json(ClearRequest {}): Json<ClearRequest>,
+    _: EmptyJson,
 ) -> Reply<Done> {
     orders::clear(app.service(), deadline).await.map_err(|error| app.refused(error))?;
     Ok(Json(Done {}))

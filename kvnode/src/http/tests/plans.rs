@@ -493,6 +493,15 @@ async fn a_request_may_say_how_long_its_client_waits() {
 }
 
 #[tokio::test]
+async fn an_order_without_a_body_is_taken_if_it_says_that_it_is_json() {
+    let operator = Operator::new().await;
+    for (headers, status) in [("Content-Type: application/json\r\n", 200), ("", 415)] {
+        let mut connection = operator.server.connect().await;
+        assert_eq!(connection.ask("POST /v1/admin/plan/clear", headers, b"").await.status, status);
+    }
+}
+
+#[tokio::test]
 async fn moves_are_told_with_their_progress_and_what_they_wait_for() {
     let operator = Operator::new().await;
     let plan = operator.join_n4().await;
