@@ -50,7 +50,13 @@ pub async fn set_read_only(
     require_level(&app, Level::FIFTH, "making a cluster read-only")?;
     let millis = if on { for_ms.unwrap_or(u64::MAX) } else { 0 };
     let set = app.service().set_read_only(millis, deadline).await;
-    let versions = set.map_err(|error| of_request(error, app.service().view().as_deref()))?;
+    let versions = set.map_err(|error| {
+        let mut problem = of_request(error, app.service().view().as_deref()).into_problem();
+        problem
+            .detail
+            .push_str("; other partitions may have followed the order: repeat it, or undo it");
+        Refusal::from(problem)
+    })?;
     Ok(Json(ReadOnlyAnswer { versions: versions.into_iter().map(Version::get).collect() }))
 }
 
