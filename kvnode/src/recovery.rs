@@ -26,6 +26,8 @@ pub struct Findings {
     pub view: Arc<View>,
     /// The nodes that held the majorities and do not answer.
     pub gone: BTreeSet<NodeId>,
+    /// One of them that is not gone for everybody, and who reaches it.
+    pub reached: Option<(NodeId, NodeId)>,
     /// The node that group 0 can go on from, if it has lost its majority.
     pub group0: Option<NodeId>,
     /// The newest copy of each partition without a majority; none if there is no copy.
@@ -70,7 +72,20 @@ fn findings(view: Arc<View>, reports: &Reports) -> Findings {
             None => group0 = newest_state(reports),
         }
     }
-    Findings { view, gone, group0, partitions }
+    let reached = gone.iter().find_map(|node| Some((*node, witness(&view, reports, *node)?)));
+    Findings { view, gone, reached, group0, partitions }
+}
+
+/// Who has a connection to a node that does not answer here.
+fn witness(view: &View, reports: &Reports, node: NodeId) -> Option<NodeId> {
+    // Nobody dials a node that is given up or whose address is another's now, so nobody misses it.
+    let address = &view.node(node)?.registration.peer_address;
+    let there = view.state.nodes.values().filter(|it| it.registration.peer_address == *address);
+    if view.state.is_barred(node) || there.count() > 1 {
+        return None;
+    }
+    let mut informed = reports.iter().filter(|(_, report)| report.epoch >= view.epoch());
+    informed.find(|(_, report)| !report.unreachable.contains_key(&node)).map(|(other, _)| *other)
 }
 
 /// What tells which of two logs has more: the later term, then the longer one.
@@ -118,7 +133,16 @@ pub async fn recover(
     gone: &[NodeName],
     deadline: Instant,
 ) -> Result<Findings, OrderError> {
-    let found = find(service).await?;
+    let mut found = find(service).await?;
+    while let Some((node, witness)) = found.reached {
+        if Instant::now() + SETTLE_POLL + REPORT_TIMEOUT >= deadline {
+            let [node, witness] = [node, witness].map(|it| name_of(&found.view, it));
+            return Err(OrderError::StillReached { node, witness });
+        }
+        // It may have died just now.
+        sleep(SETTLE_POLL).await;
+        found = find(service).await?;
+    }
     let missing: BTreeSet<String> = found.gone.iter().map(|it| name_of(&found.view, *it)).collect();
     if missing != gone.iter().map(ToString::to_string).collect() {
         return Err(OrderError::OthersGone { gone: missing.into_iter().collect() });
@@ -158,7 +182,7 @@ mod tests {
     use kvcore::cluster::{ClusterOutcome, Health, apply};
 
     use super::*;
-    use crate::http::tests::fake::{first_view, reports};
+    use crate::http::tests::fake::{Fake, first_view, name, reports};
 
     #[test]
     fn what_was_recovered_is_not_lost_before_its_node_has_heard_of_it() {
@@ -178,6 +202,20 @@ mod tests {
         }
         let again = findings(Arc::new(View::new(Arc::new(state))), &reports);
         assert!(again.partitions.is_empty(), "{:?}", again.partitions);
+    }
+
+    #[tokio::test]
+    async fn a_node_that_somebody_still_reaches_is_not_given_up() {
+        let (service, view) = (Fake::founded(), first_view());
+        let mut reports = reports(&view, &[2, 3]);
+        for report in reports.values_mut() {
+            report.epoch = view.epoch();
+            report.unreachable.remove(&NodeId::from_u128(3));
+        }
+        *service.reports.lock().unwrap() = reports;
+        let refusal =
+            recover(&service, &[name("n2"), name("n3")], Instant::now()).await.unwrap_err();
+        assert!(refusal.to_string().starts_with("n3 is still connected to n1"), "{refusal}");
     }
 
     #[test]

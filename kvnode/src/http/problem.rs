@@ -223,7 +223,9 @@ pub fn of_order(error: &OrderError, view: Option<&View>) -> Refusal {
         OrderError::OthersGone { gone: _ } => {
             problem(ProblemCode::StalePlan).with_hint("kvctl recover")
         }
-        OrderError::NotUpgraded { nodes: _ } | OrderError::Needed { .. } => {
+        OrderError::NotUpgraded { nodes: _ }
+        | OrderError::Needed { .. }
+        | OrderError::StillReached { .. } => {
             problem(ProblemCode::Conflict).with_hint("kvctl status")
         }
         OrderError::Malformed { reason: _ } => problem(ProblemCode::MalformedRequest),

@@ -71,6 +71,17 @@ pub enum OrderError {
         /// Their names.
         gone: Vec<String>,
     },
+    /// A recovery would give up a node that only some others miss.
+    #[error(
+        "{node} is still connected to {witness}, and may be taking writes that a recovery would lose: \
+         mend the network, or stop {node} first"
+    )]
+    StillReached {
+        /// The node's name.
+        node: String,
+        /// The name of one that reaches it.
+        witness: String,
+    },
     /// A value of the order is not legal.
     #[error("{reason}")]
     Malformed {
