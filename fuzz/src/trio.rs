@@ -97,7 +97,9 @@ impl Trio {
                 match turn {
                     Ok(()) => {}
                     // It was told of entries that it had confirmed, and has to believe that.
-                    Err(error) if error.what == "the Raft log" => node.has_ended = true,
+                    Err(error) if error.what == kvcore::storage::StoreError::FORGOTTEN => {
+                        node.has_ended = true
+                    }
                     Err(error) => panic!("a node ends: {error}"),
                 }
                 for effect in effects {

@@ -168,6 +168,11 @@ pub struct StoreError {
     pub reason: String,
 }
 
+impl StoreError {
+    /// Stands in [`StoreError::what`] where the store lacks entries that this node had confirmed.
+    pub const FORGOTTEN: &str = "the Raft log has lost entries";
+}
+
 /// A part of one partition's data cannot be read: damaged, or refused by the disk.
 #[derive(Clone, Debug, Error)]
 #[error("{reason}")]

@@ -18,6 +18,7 @@ use super::keys::Family;
 use super::manifest;
 use super::no_room;
 use super::options::{self, StorageSettings};
+use super::outdated;
 use super::read_point::ReadPoint;
 use super::snapshot::{self, SnapshotDirectory};
 use super::sweep::Deleted;
@@ -87,6 +88,9 @@ impl Database {
         if !directory.fresh {
             if !Directory::holds_store(path) {
                 return Err(OpenError::Unfinished { path: path.to_owned() });
+            }
+            if outdated::is_marked(path) {
+                return Err(OpenError::Damaged { path: path.to_owned(), source: Damage::Outdated });
             }
             prepare_logs(&directory)?;
         }

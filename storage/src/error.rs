@@ -133,6 +133,9 @@ pub enum Damage {
     /// RocksDB's manifest lacks something that was durable.
     #[error("the list of table files has lost records")]
     Manifest(#[source] WalDamage),
+    /// An earlier run found that it lacks confirmed writes.
+    #[error("it was found to be an old copy, or to have lost writes")]
+    Outdated,
     /// A value is bad.
     #[error(transparent)]
     Value(StorageError),

@@ -25,6 +25,7 @@ mod log;
 mod manifest;
 mod no_room;
 mod options;
+mod outdated;
 mod page;
 mod read_point;
 pub mod snapshot;

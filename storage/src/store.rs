@@ -44,6 +44,16 @@ impl<'a> Families<'a> {
 }
 
 impl StoreHandle {
+    /// Ends the process for an error of the core's turn. A store that has forgotten something is not opened again.
+    pub fn fail(&self, error: &StoreError) -> ! {
+        if error.what == StoreError::FORGOTTEN
+            && let Err(error) = super::outdated::mark(self.database.path())
+        {
+            tracing::error!(%error, "the data directory cannot be marked as outdated");
+        }
+        super::fatal::store_failed(error)
+    }
+
     /// A handle for the thread of the core.
     #[must_use]
     pub fn new(database: Database) -> Self {

@@ -69,6 +69,10 @@ async fn a_node_with_an_old_copy_of_its_disk_stops_and_says_why() -> anyhow::Res
     ensure!(status.code() == Some(74), "it ended with {status}");
     let log = node.log();
     ensure!(log.contains("The data directory is an old copy"), "it does not say why: {log}");
+    // It does not wait to be told again: the leader that knows may be gone.
+    node.start()?;
+    let status = node.ended(READY_DEADLINE).await?;
+    ensure!(status.code() == Some(15), "started again, it ended with {status}");
     ledger.check_through(&cluster.addresses(), 0).await?;
     cluster.finish()
 }

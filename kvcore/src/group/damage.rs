@@ -58,7 +58,7 @@ impl<R> Replica<R> {
              an old copy, or the disk has lost writes: start the node with an empty one, then replace the old node \
              with `kvctl replace`"
         );
-        Err(StoreError { what: "the Raft log", reason })
+        Err(StoreError { what: StoreError::FORGOTTEN, reason })
     }
 
     /// Something of this replica's data could not be read.

@@ -25,7 +25,7 @@ use crate::lasting::Lasting;
 use crate::threads::Threads;
 use crate::transport::Peers;
 use crate::view::ViewHandle;
-use storage::{Database, DiskGuard, StoreHandle, SyncThread, SyncWatch, store_failed};
+use storage::{Database, DiskGuard, StoreHandle, SyncThread, SyncWatch};
 
 use background::{Background, Workshop};
 use effects::Executor;
@@ -144,7 +144,7 @@ impl Runner {
             let began = clock::now();
             turn_events.record(events.len() as f64);
             if let Err(error) = core.turn(began, &mut events, &mut self.store, &mut effects) {
-                store_failed(&error);
+                self.store.fail(&error);
             }
             self.executor.carry_out(&mut effects);
             self.tell_booted();
