@@ -192,6 +192,11 @@ impl Cluster {
         self.nodes[index].set_own_arguments(own);
     }
 
+    /// Has other nodes reach a node at another port, from its next start on. Returns the one that it had.
+    pub fn change_peer_port(&mut self, index: usize) -> anyhow::Result<ports::Reservation> {
+        Ok(std::mem::replace(&mut self.nodes[index].peer, ports::reserve()?))
+    }
+
     /// Waits until a node is in the directory.
     pub async fn wait_registered(&self, index: usize) -> anyhow::Result<()> {
         let what = format!("{} to be registered", self.node(index).name);

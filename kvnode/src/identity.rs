@@ -1,6 +1,7 @@
 //! Who this node is, as everything in the process that speaks to others needs it.
 
-use std::sync::{Arc, OnceLock};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use kvcore::ClusterId;
 use kvcore::cluster::Registration;
@@ -21,13 +22,15 @@ pub struct LocalNode {
 struct Shared {
     registration: Registration,
     cluster: OnceLock<ClusterId>,
+    /// The addresses that members have greeted with.
+    claimed: Mutex<BTreeMap<NodeId, String>>,
 }
 
 impl LocalNode {
     /// A node as it starts: `cluster` is what its disk says.
     #[must_use]
     pub fn new(registration: Registration, cluster: Option<ClusterId>, view: ViewHandle) -> Self {
-        let shared = Shared { registration, cluster: OnceLock::new() };
+        let shared = Shared { registration, cluster: OnceLock::new(), claimed: Mutex::default() };
         let local = Self { shared: Arc::new(shared), view, credentials: None };
         if let Some(cluster) = cluster {
             local.belongs_to(cluster);
@@ -69,6 +72,21 @@ impl LocalNode {
     pub(crate) fn belongs_to(&self, cluster: ClusterId) {
         let noted = self.shared.cluster.get_or_init(|| cluster);
         assert_eq!(*noted, cluster, "the disk lets a node accept one cluster");
+    }
+
+    /// Notes where a member says that it is reached. The directory cannot follow while a majority of group 0 has moved.
+    pub(crate) fn note_address(&self, node: NodeId, address: &str) {
+        let Some(view) = self.view.load() else { return };
+        let mut claimed = self.shared.claimed.lock().unwrap_or_else(PoisonError::into_inner);
+        claimed.insert(node, address.to_owned());
+        claimed.retain(|node, address| {
+            view.node(*node).is_some_and(|it| it.registration.peer_address != *address)
+        });
+    }
+
+    /// Where a member has said that it is reached, if the directory had another address then.
+    pub(crate) fn claimed_address(&self, node: NodeId) -> Option<String> {
+        self.shared.claimed.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
     }
 
     /// The view in force.

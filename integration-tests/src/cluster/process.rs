@@ -39,7 +39,7 @@ pub struct Node {
     pub log_path: PathBuf,
     pub(super) place: Place,
     client: Reservation,
-    peer: Reservation,
+    pub(super) peer: Reservation,
     program: Mutex<PathBuf>,
     arguments: Vec<String>,
     /// Those that the other nodes do not have.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
-use integration_tests::cluster::{Cluster, ClusterOptions};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{kvctl, kvctl_ok, wait_check};
@@ -55,5 +55,18 @@ async fn with_each_node_in_maintenance_while_it_restarts_no_write_through_the_ot
         is_refused.then_some(()).ok_or(reason)
     })
     .await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_majority_may_come_back_at_other_addresses() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(ClusterOptions::default()).await?;
+    kvctl_ok(&cluster, &["put", "k", "before"]).await?;
+    cluster.nodes()[..2].iter().try_for_each(|node| node.kill())?;
+    let _unused = [cluster.change_peer_port(0)?, cluster.change_peer_port(1)?];
+    cluster.nodes()[..2].iter().try_for_each(|node| node.start())?;
+    wait_check(&cluster, READY_DEADLINE).await?;
+    let value = kvctl_ok(&cluster, &["get", "k"]).await?;
+    ensure!(value.trim_end() == "before", "{value}");
     cluster.finish()
 }

@@ -62,7 +62,7 @@ impl Link {
         &self.local
     }
 
-    /// Dials the address that the directory gives the peer now; else says how long to pause.
+    /// Dials the address that the directory gives the peer now, and then one that the peer has named; else says how long to pause.
     pub async fn connect(&mut self, node: NodeId, channel: Channel) -> Result<Greeted, Duration> {
         if self.local.view().with(|view| view.is_some_and(|view| is_gone(view, node))) {
             self.troubles.note(node, None);
@@ -72,10 +72,14 @@ impl Link {
             .local
             .view()
             .with(|view| Some(view?.node(node)?.registration.peer_address.clone()));
-        let dialled = match address {
-            Some(address) => dial(&self.local, &address, Some(node), channel).await,
-            None => Err(ConnectError::UnknownNode { node }),
-        };
+        let claimed = self.local.claimed_address(node).filter(|it| Some(it) != address.as_ref());
+        let mut dialled = Err(ConnectError::UnknownNode { node });
+        for address in [address, claimed].into_iter().flatten() {
+            dialled = dial(&self.local, &address, Some(node), channel).await;
+            if dialled.is_ok() {
+                break;
+            }
+        }
         match dialled {
             Ok(connection) => {
                 self.back_off.reset();

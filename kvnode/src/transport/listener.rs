@@ -268,6 +268,7 @@ impl Connection {
         verdict.map_err(Closed::Refused)?;
 
         let Hello { name, peer_address, .. } = hello;
+        self.local.note_address(first.sender.node, &peer_address);
         let remote = Remote { node: first.sender.node, name, peer_address, address };
         // The other end of it is there as long as this task.
         let _ = self.greetings.send((tokio::task::id(), remote.node));
