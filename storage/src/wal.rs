@@ -87,12 +87,20 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
     Ok(remove_empty(store)?)
 }
 
-/// Where the log ends now.
+/// Where the last write ends now.
+///
+/// A newer file without writes does not count. It gets its first record before syncs know of it; and after a write for which
+/// the disk had no room, that record promises more of the file before it than there ever was.
 pub(super) fn end(store: &Path) -> io::Result<Position> {
-    let (log, path) = logs(store)?.pop().ok_or(io::ErrorKind::NotFound)?;
-    let length = fs::metadata(path)?.len();
-    // A new file gets its first record before syncs know of it.
-    Ok(Position { log, offset: if length > PREDECESSOR_BYTES { length } else { 0 } })
+    let logs = logs(store)?;
+    for (log, path) in logs.iter().rev() {
+        let offset = fs::metadata(path)?.len();
+        if offset > PREDECESSOR_BYTES {
+            return Ok(Position { log: *log, offset });
+        }
+    }
+    let (log, _) = logs.first().ok_or(io::ErrorKind::NotFound)?;
+    Ok(Position { log: *log, offset: 0 })
 }
 
 /// The log files with their numbers, the oldest first.

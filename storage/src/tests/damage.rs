@@ -253,6 +253,22 @@ fn an_empty_log_file_that_a_full_disk_left_behind_changes_nothing() {
 }
 
 #[test]
+fn a_log_file_that_only_speaks_of_a_write_without_room_is_dropped() {
+    let fixture = store_with_a_log();
+    let data = fixture.database.family(crate::keys::Family::Data);
+    fixture.database.inner.db.flush_cf(data).unwrap();
+    let copy = fixture.crash();
+    let (store, logs) = (copy.path().join("db"), files(copy.path(), "log"));
+    assert_eq!(logs.len(), 2, "{logs:?}");
+    // RocksDB counts the bytes of a write that has failed, and goes on to the next file. Then a sync succeeds.
+    let bytes = fs::read(&logs[0]).unwrap();
+    fs::write(&logs[0], &bytes[..bytes.len() - 20]).unwrap();
+    let synced = crate::wal::end(&store).unwrap();
+    crate::wal::prepare(&store, Some(synced)).unwrap();
+    assert_eq!(files(copy.path(), "log"), logs[..1]);
+}
+
+#[test]
 fn a_damaged_file_is_remembered_at_the_next_start() {
     let (_, target) = source_and_copy(400);
     let (_, copy) = rotten_copies(&target).pop().unwrap();
