@@ -1,6 +1,6 @@
 //! `kvctl scrub`: compares the copies of all partitions, and replaces those that are wrong.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use comfy_table::Cell;
 use kvapi::scrub::{
@@ -17,6 +17,8 @@ use crate::progress::Progress;
 
 /// Pause between two looks at a comparison that is followed.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// How long copies are waited for. They count as unavailable during each election.
+const UNAVAILABLE_MAX: Duration = Duration::from_secs(5);
 
 /// Arguments of `scrub`. Without any, all copies are compared now.
 #[derive(Debug, clap::Args)]
@@ -59,7 +61,13 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
     let client = globals.client();
     let mut found: ScrubStatus = client.order(SCRUB_PATH, &ScrubRequest {}).await?;
     let progress = Progress::new(found.partitions, "partitions compared");
-    while found.compared + found.incomplete < found.partitions {
+    let mut hopeful_at = Instant::now();
+    while found.compared < found.partitions {
+        if found.compared + found.incomplete < found.partitions {
+            hopeful_at = Instant::now();
+        } else if hopeful_at.elapsed() >= UNAVAILABLE_MAX {
+            break;
+        }
         progress.set(found.compared);
         tokio::time::sleep(LOOK_EVERY).await;
         found = client.ask(SCRUB_PATH).await?;
