@@ -63,7 +63,7 @@ unit: build
 processes: build
 	@scripts/setup chromium=chromium chromedriver=chromium-driver
 	KVNODE_PREVIOUS="$$(scripts/previous)" MOTO_SERVER="$$(scripts/moto)" \
-	  $(CARGO) test $(PROFILE) $(STORIES) --test it -- --test-threads 2
+	  $(CARGO) test $(PROFILE) $(STORIES) --test it -- --test-threads 3
 
 ## make clients: the clients in other languages, against local clusters.
 clients: setup programs
