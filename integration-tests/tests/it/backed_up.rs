@@ -103,7 +103,6 @@ async fn a_cluster_in_use_comes_back_in_another_one_with_other_partitions() -> a
     put(&cluster, "{tag}/", 300, "old").await?;
     let expiring = |millis| PutOptions { ttl: Some(Ttl::Millis(millis)), ..PutOptions::default() };
     client.put(b"\xff\x00/", vec![7; 1 << 20].into(), &PutOptions::default()).await?;
-    client.put(b"soon gone", "v".into(), &expiring(8_000)).await?;
     client.put(b"later gone", "v".into(), &expiring(3_600_000)).await?;
     let before =
         client.get(b"later gone", GetOptions::default()).await?.into_value().context("it")?;
@@ -134,6 +133,9 @@ async fn a_cluster_in_use_comes_back_in_another_one_with_other_partitions() -> a
     ensure!(bytes(&last, "records") >= acknowledged + STILL as u64 + 301, "{last}");
     let again = document(&cluster, &["backup", "create", &folder.path]).await?;
     ensure!(bytes(&again, "written") < 4096 && again["sum"] == last["sum"], "{again}");
+    // Only now, or it might expire between two backups that are to be the same. It does while the token is waited for.
+    client.put(b"soon gone", "v".into(), &expiring(2_500)).await?;
+    let last = document(&cluster, &create).await?;
     kvctl_ok(&cluster, &["backup", "verify", &folder.path]).await?;
     let name = last["name"].as_str().context("a name")?.to_owned();
     let token = watch_token(&cluster).await?;
