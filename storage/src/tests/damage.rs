@@ -254,7 +254,8 @@ fn an_empty_log_file_that_a_full_disk_left_behind_changes_nothing() {
 
 #[test]
 fn a_log_file_that_only_speaks_of_a_write_without_room_is_dropped() {
-    let fixture = store_with_a_log();
+    let mut fixture = Fixture::with_replica(1);
+    fixture.put(1, b"k", record(1, &[b'v'; 100]));
     let data = fixture.database.family(crate::keys::Family::Data);
     fixture.database.inner.db.flush_cf(data).unwrap();
     let copy = fixture.crash();
