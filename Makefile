@@ -16,7 +16,7 @@ STORIES := --workspace --features kvnode/faults --locked $(call unoptimised,kvno
 DIR ?= ringkv-dev
 
 .PHONY: all run test setup build programs fmt-check clippy deny unit processes clients alerts docs dist audit
-.PHONY: long-runs cuts soak model mutants schemathesis chaos bench clean
+.PHONY: long-runs cuts soak model mutants mutants-check schemathesis chaos bench clean
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
 
@@ -27,8 +27,7 @@ run: setup programs
 	@scripts/run "$(CARGO_TARGET_DIR)/release" "$(DIR)"
 
 ## make test: everything that CI runs.
-test: setup fmt-check clippy deny alerts unit processes clients
-	@scripts/mutants --check
+test: setup fmt-check mutants-check clippy deny alerts unit processes clients
 
 setup:
 	@scripts/setup
@@ -46,6 +45,9 @@ build: setup
 
 fmt-check:
 	cargo fmt --all --check
+
+mutants-check:
+	@scripts/mutants --check
 
 clippy:
 	$(CARGO) clippy $(PROFILE) --workspace --all-targets $(FAULTS) --locked -- -D warnings
