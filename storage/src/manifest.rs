@@ -100,7 +100,7 @@ fn judge(store: &Path, opened: Result<DB, rocksdb::Error>) -> io::Result<Found> 
 pub(super) fn sync(store: &Path, synced: Option<Position>) -> io::Result<Option<Position>> {
     let (log, path) = current(store)?.ok_or(io::ErrorKind::NotFound)?;
     let file = File::open(path)?;
-    let end = Position { log, offset: file.metadata()?.len() };
+    let end = Position { log, offset: wal::last_write_end(&file)? };
     if Some(end) == synced {
         return Ok(None);
     }

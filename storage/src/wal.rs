@@ -9,13 +9,15 @@
 //! after that place. If there is one, what broke was not the end of the log, and the node does not
 //! start.
 //!
-//! It cannot tell a damaged last record from one that was cut off; nobody could.
+//! Behind the mark it cannot tell a damaged last record from one that was cut off; nobody could. A log that ends before the
+//! mark is refused.
 //!
 //! Before that, what a power cut has torn is cut off: only behind the place up to which the log is known to have been
 //! durable, and only where it looks like a write that did not arrive (ADR 19).
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use thiserror::Error;
@@ -32,7 +34,6 @@ const TYPES_RECYCLED: [u8; 6] = [5, 6, 7, 8, 11, 131];
 const TYPES_OTHER: [u8; 3] = [9, 10, TYPE_PREDECESSOR];
 /// The first record of a log file: number (8) and length (8) of the one before it, and its last sequence number.
 const TYPE_PREDECESSOR: u8 = 130;
-const PREDECESSOR_BYTES: u64 = HEADER_BYTES as u64 + 24;
 /// What a disk writes as a whole.
 const SECTOR_BYTES: usize = 512;
 
@@ -45,9 +46,9 @@ pub(super) struct Position {
     pub offset: u64,
 }
 
-/// A record of the log is damaged, and it is not the last one.
+/// A record of the log is damaged or missing, and no crash explains it.
 #[derive(Debug, Error)]
-#[error("{file}: the record at byte {offset} is damaged, and it is not the end of the log")]
+#[error("{file}: the record at byte {offset} is damaged or missing, and the log did not end there")]
 pub struct WalDamage {
     /// The log file.
     pub file: PathBuf,
@@ -72,10 +73,11 @@ impl From<io::Error> for WalError {
 
 /// Makes the log of a store ready to be replayed. `synced` says up to where it was durable at the least.
 pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalError> {
-    if let Some(synced) = synced
-        && let Some(tear) = find_tear(store, synced)?
-    {
-        cut(store, tear)?;
+    if let Some(synced) = synced {
+        require_marked(store, synced)?;
+        if let Some(tear) = find_tear(store, synced)? {
+            cut(store, tear)?;
+        }
     }
     for (_, file) in logs(store)? {
         if let Some(offset) = damage_in(File::open(&file)?)? {
@@ -94,13 +96,46 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
 pub(super) fn end(store: &Path) -> io::Result<Position> {
     let logs = logs(store)?;
     for (log, path) in logs.iter().rev() {
-        let offset = fs::metadata(path)?.len();
-        if offset > PREDECESSOR_BYTES {
+        let offset = last_write_end(&File::open(path)?)?;
+        if offset > 0 {
             return Ok(Position { log: *log, offset });
         }
     }
     let (log, _) = logs.first().ok_or(io::ErrorKind::NotFound)?;
     Ok(Position { log: *log, offset: 0 })
+}
+
+/// Where the last complete write in a file ends; 0 without one. What follows is still being written, or found no room.
+pub(super) fn last_write_end(file: &File) -> io::Result<u64> {
+    let length = file.metadata()?.len();
+    for number in (0..length.div_ceil(BLOCK_BYTES as u64)).rev() {
+        let block_at = number * BLOCK_BYTES as u64;
+        let mut block = vec![0; (length - block_at).min(BLOCK_BYTES as u64) as usize];
+        file.read_exact_at(&mut block, block_at)?;
+        for at in offsets(&block).into_iter().rev() {
+            if let Some((length, TYPE_FULL | TYPE_LAST)) = header(&block[at..])
+                && is_intact(&block[at..])
+            {
+                return Ok(block_at + (at + HEADER_BYTES + length) as u64);
+            }
+        }
+    }
+    Ok(0)
+}
+
+/// Refuses a log that ends before the mark. RocksDB knows the lengths of all files but the newest.
+fn require_marked(store: &Path, synced: Position) -> Result<(), WalError> {
+    let file = store.join(format!("{:06}.log", synced.log));
+    let offset = match logs(store)?.iter().find(|(log, _)| *log >= synced.log) {
+        // Its content is in table files by now, or RocksDB will miss it.
+        Some((log, _)) if *log > synced.log => return Ok(()),
+        Some(_) => match first_flaw(File::open(&file)?, synced.offset.saturating_sub(1))? {
+            Some((offset, _)) => offset,
+            None => fs::metadata(&file)?.len(),
+        },
+        None => 0,
+    };
+    if offset < synced.offset { Err(WalError::Damage(WalDamage { file, offset })) } else { Ok(()) }
 }
 
 /// The log files with their numbers, the oldest first.
@@ -135,15 +170,15 @@ fn find_tear(store: &Path, synced: Position) -> io::Result<Option<Position>> {
     let written: Vec<Position> = predecessors.collect::<io::Result<_>>()?;
     for (log, path) in logs {
         let length = fs::metadata(&path)?.len();
-        let from = if log == synced.log { synced.offset.min(length) } else { 0 };
+        let from = if log == synced.log { synced.offset } else { 0 };
         let is_short = written.iter().any(|end| end.log == log && end.offset > length);
         let offset = match first_flaw(File::open(path)?, from)? {
             Some((_, Flaw::Garbled)) => return Ok(None),
             Some((offset, Flaw::Zeroed)) => offset,
-            None if is_short => length,
-            None => continue,
+            Some((_, Flaw::CutOff)) | None if is_short => length,
+            Some((_, Flaw::CutOff)) | None => continue,
         };
-        return Ok(Some(Position { log, offset }).filter(|tear| *tear >= synced));
+        return Ok(Some(Position { log, offset }));
     }
     Ok(None)
 }
@@ -152,12 +187,13 @@ fn find_tear(store: &Path, synced: Position) -> io::Result<Option<Position>> {
 pub(super) enum Flaw {
     /// Its part of a sector was never written.
     Zeroed,
+    /// The file ends before it does.
+    CutOff,
     /// Anything else.
     Garbled,
 }
 
-/// The first record that is not intact, in the block with this offset and those after it. That the file ends in the
-/// middle of a record is no flaw.
+/// The first record that is not intact, in the block with this offset and those after it.
 pub(super) fn first_flaw(mut file: File, from: u64) -> io::Result<Option<(u64, Flaw)>> {
     let mut block_at = file.seek(SeekFrom::Start(from - from % BLOCK_BYTES as u64))?;
     let mut block = Vec::with_capacity(BLOCK_BYTES);
@@ -175,7 +211,7 @@ pub(super) fn first_flaw(mut file: File, from: u64) -> io::Result<Option<(u64, F
                 |sector: usize| &block[sector.max(at)..(sector + SECTOR_BYTES).min(block.len())];
             let flaw = match sectors.any(|sector| part(sector).iter().all(|byte| *byte == 0)) {
                 true => Flaw::Zeroed,
-                false if end > block.len() && end <= BLOCK_BYTES => return Ok(None),
+                false if end > block.len() && end <= BLOCK_BYTES => Flaw::CutOff,
                 false => Flaw::Garbled,
             };
             return Ok(Some((block_at + at as u64, flaw)));

@@ -166,6 +166,52 @@ fn zeros_among_synced_records_refuse_to_open() {
 }
 
 #[test]
+fn a_log_that_ends_before_its_mark_refuses_to_open() {
+    let fixture = store_with_a_log();
+    fixture.database.sync_and_mark();
+    let (_, whole) = newest_log(&fixture.directory);
+    let last = *offsets(&whole).last().unwrap();
+    let (mut zeroed, mut overlong) = (whole.clone(), whole.clone());
+    zeroed[last..].fill(0);
+    overlong[last + 5] ^= 0x40;
+    for (what, bytes) in [
+        ("shortened", Some(&whole[..last])),
+        ("cut off", Some(&whole[..last + 20])),
+        ("zeroed", Some(&zeroed)),
+        ("overlong", Some(&overlong)),
+        ("emptied", Some(&[])),
+        ("removed", None),
+    ] {
+        let copy = fixture.crash();
+        let (path, _) = newest_log(&copy);
+        bytes.map_or_else(|| fs::remove_file(&path), |bytes| fs::write(&path, bytes)).unwrap();
+        assert!(matches!(try_open(copy.path()), Err(OpenError::Damaged { .. })), "{what}");
+    }
+}
+
+#[test]
+fn a_write_that_was_under_way_when_the_log_was_marked_may_be_lost() {
+    let mut fixture = store_with_a_log();
+    let before = newest_log(&fixture.directory).1.len();
+    fixture.put(1, b"long", record(1, &varied_bytes(1, 100_000)));
+    for written in [before + 3, before + 512, 64 << 10, 70_000] {
+        // A power cut leaves zeros for the rest; without room, RocksDB takes the beginning back.
+        for left in [before + 100_000, before] {
+            let copy = fixture.crash();
+            let file = fs::File::options().write(true).open(newest_log(&copy).0).unwrap();
+            file.set_len(written as u64).unwrap();
+            let store = copy.path().join("db");
+            let synced = crate::wal::end(&store).unwrap();
+            assert_eq!(synced.offset, before as u64);
+            file.set_len((written - written % 512).max(before) as u64).unwrap();
+            file.set_len(left as u64).unwrap();
+            crate::wal::prepare(&store, Some(synced)).unwrap();
+            assert_eq!(records_in(copy.path()), RECORDS, "{written} bytes, then {left}");
+        }
+    }
+}
+
+#[test]
 fn a_sector_that_did_not_arrive_costs_nothing_that_was_synced() {
     let (mut fixture, _) = Fixture::with_replica(1).reopen();
     let mut synced = 0;

@@ -62,8 +62,10 @@ fn a_manifest_that_has_lost_the_files_of_a_copy_in_use_refuses_to_open() {
     fixture.write(vec![WriteOp::Replica { group: group(), record: replica_record(FRESH.get()) }]);
     let shortened = fs::read(manifest(before.path())).unwrap();
     let mut zeroed = shortened.clone();
-    zeroed.resize(fs::read(manifest(fixture.directory.path())).unwrap().len(), 0);
-    for bytes in [shortened, zeroed] {
+    let mut overlong = fs::read(manifest(fixture.directory.path())).unwrap();
+    zeroed.resize(overlong.len(), 0);
+    overlong[shortened.len() + 5] ^= 0x40;
+    for bytes in [shortened, zeroed, overlong] {
         let copy = fixture.crash();
         fs::write(manifest(copy.path()), bytes).unwrap();
         assert!(is_refused(copy.path()));
