@@ -171,9 +171,7 @@ impl Cluster {
         let name = format!("n{}", index + 1);
         let mut node = Node::new(&root, name, zone.to_owned(), self.program.clone())?;
         let seeds: Vec<String> = self.nodes.iter().map(Node::peer_address).collect();
-        let mut arguments = vec!["--seeds".to_owned(), seeds.join(",")];
-        arguments.extend(self.arguments.iter().cloned());
-        node.set_arguments(arguments);
+        node.set_arguments(self.arguments_with(&seeds));
         node.set_own_arguments(own);
         if let Some(shim) = &self.preload {
             node.set_environment(shim.environment(&node.name)?);
@@ -190,6 +188,16 @@ impl Cluster {
     /// Gives a node other arguments of its own, from its next start on.
     pub fn set_own_arguments(&mut self, index: usize, own: &[&str]) {
         self.nodes[index].set_own_arguments(own);
+    }
+
+    /// Gives a node other seeds, from its next start on.
+    pub fn set_seeds(&mut self, index: usize, seeds: &[String]) {
+        let arguments = self.arguments_with(seeds);
+        self.nodes[index].set_arguments(arguments);
+    }
+
+    fn arguments_with(&self, seeds: &[String]) -> Vec<String> {
+        [&["--seeds".to_owned(), seeds.join(",")], &self.arguments[..]].concat()
     }
 
     /// Has other nodes reach a node at another port, from its next start on. Returns the one that it had.

@@ -68,5 +68,14 @@ async fn a_majority_may_come_back_at_other_addresses() -> anyhow::Result<()> {
     wait_check(&cluster, READY_DEADLINE).await?;
     let value = kvctl_ok(&cluster, &["get", "k"]).await?;
     ensure!(value.trim_end() == "before", "{value}");
+
+    // If all have moved, they have to be told where.
+    cluster.nodes().iter().try_for_each(|node| node.kill())?;
+    let _unused: Vec<_> =
+        (0..3).map(|it| cluster.change_peer_port(it)).collect::<Result<_, _>>()?;
+    let seeds: Vec<_> = cluster.nodes().iter().map(|node| node.peer_address()).collect();
+    (0..3).for_each(|it| cluster.set_seeds(it, &seeds));
+    cluster.nodes().iter().try_for_each(|node| node.start())?;
+    wait_check(&cluster, READY_DEADLINE).await?;
     cluster.finish()
 }

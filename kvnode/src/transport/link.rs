@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use kvcore::cluster::{Health, NodeRecord};
 use metrics::counter;
 use placement::NodeId;
 
@@ -14,7 +13,6 @@ use super::hello::{Channel, ConnectError, Greeted, dial};
 use super::socket::BackOff;
 use crate::identity::LocalNode;
 use crate::lasting::Lasting;
-use crate::view::View;
 
 /// Why peers cannot be reached now, for people, and since when.
 #[derive(Clone, Debug, Default)]
@@ -64,15 +62,17 @@ impl Link {
 
     /// Dials the address that the directory gives the peer now, and then one that the peer has named; else says how long to pause.
     pub async fn connect(&mut self, node: NodeId, channel: Channel) -> Result<Greeted, Duration> {
-        if self.local.view().with(|view| view.is_some_and(|view| is_gone(view, node))) {
-            self.troubles.note(node, None);
-            return Err(self.back_off.next());
-        }
         let address = self
             .local
             .view()
             .with(|view| Some(view?.node(node)?.registration.peer_address.clone()));
         let claimed = self.local.claimed_address(node).filter(|it| Some(it) != address.as_ref());
+        if claimed.is_none()
+            && self.local.view().with(|view| view.is_some_and(|view| view.is_gone(node)))
+        {
+            self.troubles.note(node, None);
+            return Err(self.back_off.next());
+        }
         let mut dialled = Err(ConnectError::UnknownNode { node });
         for address in [address, claimed].into_iter().flatten() {
             dialled = dial(&self.local, &address, Some(node), channel).await;
@@ -107,15 +107,4 @@ impl Link {
             tracing::warn!(%node, channel, "node does not keep to the protocol: {error}");
         }
     }
-}
-
-/// Whether nobody misses a node: it has left, or it is down and a living node has its address, as
-/// after its disk was lost.
-fn is_gone(view: &View, node: NodeId) -> bool {
-    let Some(record) = view.node(node) else { return true };
-    let address = &record.registration.peer_address;
-    let has_it = |other: &NodeRecord| {
-        other.health != Health::Down && other.registration.peer_address == *address
-    };
-    record.health == Health::Down && view.state.nodes.values().any(has_it)
 }

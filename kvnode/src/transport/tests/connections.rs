@@ -1,6 +1,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use kvcore::cluster::Health;
 use kvcore::message::PeerMessage;
 use kvcore::{ClusterId, Revision};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -77,6 +78,22 @@ async fn answers_find_their_requests_in_whatever_order_they_come() {
         let reason = number.to_string();
         assert_eq!(answer, Ok(PeerAnswer::Refused(PeerRefusal::Storage { reason })));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_that_has_moved_is_reached_although_another_has_its_old_address() {
+    let (socket, address) = socket().await;
+    let (one, two) = (registration(1, "127.0.0.1:1"), registration(2, "127.0.0.1:2"));
+    let mut state = state(CLUSTER, vec![one.clone(), two.clone()]);
+    state.nodes.get_mut(&two.id).unwrap().health = Health::Down;
+    state.nodes.get_mut(&one.id).unwrap().registration.peer_address = two.peer_address;
+    let recorder = Recorder::new(member(registration(2, &address), &state), Manner::Silent);
+    let _listener = recorder.listen(socket);
+    let dialling = member(one, &state);
+    dialling.note_address(two.id, &address);
+    let peers = Peers::new(dialling);
+    peers.send(two.id, vec![numbered(0)]);
+    wait_for("the message", || recorder.message_count() == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
