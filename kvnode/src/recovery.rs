@@ -26,8 +26,6 @@ pub struct Findings {
     pub view: Arc<View>,
     /// The nodes that held the majorities and do not answer.
     pub gone: BTreeSet<NodeId>,
-    /// One of them that is not gone for everybody, and who reaches it.
-    pub reached: Option<(NodeId, NodeId)>,
     /// The node that group 0 can go on from, if it has lost its majority.
     pub group0: Option<NodeId>,
     /// The newest copy of each partition without a majority; none if there is no copy.
@@ -46,12 +44,22 @@ pub struct Survivor {
 /// Asks all nodes what they have, and finds what has no majority.
 ///
 /// # Errors
-/// [`OrderError`] before there is a cluster.
-pub async fn find(service: &dyn Service) -> Result<Findings, OrderError> {
-    let view = newest_view(service).await?;
-    let mut reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
-    reports.retain(|node, _| !view.state.is_barred(*node));
-    Ok(findings(view, &reports))
+/// [`OrderError`] before there is a cluster, or if a missing node is still reached by another one.
+pub async fn find(service: &dyn Service, deadline: Instant) -> Result<Findings, OrderError> {
+    loop {
+        let view = newest_view(service).await?;
+        let mut reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
+        reports.retain(|node, _| !view.state.is_barred(*node));
+        let found = findings(view, &reports);
+        let reached = |node: &NodeId| Some([*node, witness(&found.view, &reports, *node)?]);
+        let Some(pair) = found.gone.iter().find_map(reached) else { return Ok(found) };
+        if Instant::now() + SETTLE_POLL + REPORT_TIMEOUT >= deadline {
+            let [node, witness] = pair.map(|it| name_of(&found.view, it));
+            return Err(OrderError::StillReached { node, witness });
+        }
+        // It may have died just now.
+        sleep(SETTLE_POLL).await;
+    }
 }
 
 fn findings(view: Arc<View>, reports: &Reports) -> Findings {
@@ -72,16 +80,13 @@ fn findings(view: Arc<View>, reports: &Reports) -> Findings {
             None => group0 = newest_state(reports),
         }
     }
-    let reached = gone.iter().find_map(|node| Some((*node, witness(&view, reports, *node)?)));
-    Findings { view, gone, reached, group0, partitions }
+    Findings { view, gone, group0, partitions }
 }
 
 /// Who has a connection to a node that does not answer here.
 fn witness(view: &View, reports: &Reports, node: NodeId) -> Option<NodeId> {
     // Nobody dials a node that is given up or whose address is another's now, so nobody misses it.
-    let address = &view.node(node)?.registration.peer_address;
-    let there = view.state.nodes.values().filter(|it| it.registration.peer_address == *address);
-    if view.state.is_barred(node) || there.count() > 1 {
+    if view.state.is_barred(node) || view.is_gone(node) {
         return None;
     }
     let mut informed = reports.iter().filter(|(_, report)| report.epoch >= view.epoch());
@@ -133,16 +138,7 @@ pub async fn recover(
     gone: &[NodeName],
     deadline: Instant,
 ) -> Result<Findings, OrderError> {
-    let mut found = find(service).await?;
-    while let Some((node, witness)) = found.reached {
-        if Instant::now() + SETTLE_POLL + REPORT_TIMEOUT >= deadline {
-            let [node, witness] = [node, witness].map(|it| name_of(&found.view, it));
-            return Err(OrderError::StillReached { node, witness });
-        }
-        // It may have died just now.
-        sleep(SETTLE_POLL).await;
-        found = find(service).await?;
-    }
+    let found = find(service, deadline).await?;
     let missing: BTreeSet<String> = found.gone.iter().map(|it| name_of(&found.view, *it)).collect();
     if missing != gone.iter().map(ToString::to_string).collect() {
         return Err(OrderError::OthersGone { gone: missing.into_iter().collect() });
@@ -216,6 +212,24 @@ mod tests {
         let refusal =
             recover(&service, &[name("n2"), name("n3")], Instant::now()).await.unwrap_err();
         assert!(refusal.to_string().starts_with("n3 is still connected to n1"), "{refusal}");
+        assert!(find(&service, Instant::now()).await.is_err(), "nor is it proposed");
+    }
+
+    #[test]
+    fn a_node_at_the_address_of_a_dead_one_has_witnesses_and_the_dead_one_has_none() {
+        let [first, dead, successor] = [1, 2, 3].map(NodeId::from_u128);
+        let mut state = (*first_view().state).clone();
+        let address = state.nodes[&successor].registration.peer_address.clone();
+        let record = state.nodes.get_mut(&dead).unwrap();
+        (record.health, record.registration.peer_address) = (Health::Down, address);
+        let view = View::new(Arc::new(state));
+        let mut reports = reports(&view, &[2, 3]);
+        for report in reports.values_mut() {
+            report.epoch = view.epoch();
+            report.unreachable.clear();
+        }
+        assert_eq!(witness(&view, &reports, successor), Some(first));
+        assert_eq!(witness(&view, &reports, dead), None);
     }
 
     #[test]

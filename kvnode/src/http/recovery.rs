@@ -23,8 +23,10 @@ use crate::recovery::{self, Findings};
 pub async fn preview(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
+    Deadline(deadline): Deadline,
 ) -> Result<Json<RecoveryPreview>, Refusal> {
-    let found = recovery::find(app.service()).await.map_err(|error| app.refused(error))?;
+    let found =
+        recovery::find(app.service(), deadline).await.map_err(|error| app.refused(error))?;
     Ok(Json(describe(&found)))
 }
 

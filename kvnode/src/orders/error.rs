@@ -74,7 +74,7 @@ pub enum OrderError {
     /// A recovery would give up a node that only some others miss.
     #[error(
         "{node} is still connected to {witness}, and may be taking writes that a recovery would lose: \
-         mend the network, or stop {node} first"
+         mend the network, or restart {node} if it hangs"
     )]
     StillReached {
         /// The node's name.
