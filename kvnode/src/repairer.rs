@@ -32,6 +32,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Time for other nodes to tell what they hold, and for group 0 to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// A node that has not heard of group 0 for so long, which no election takes, cannot know who was back meanwhile.
+const VIEW_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// What repairs need of the node.
 pub(crate) struct Repairer {
@@ -53,8 +55,9 @@ impl Repairer {
             let Some(view) = self.view.load() else { continue };
             let now = Instant::now();
             let is_expected = |node: &NodeId| view.state.maintenance.contains(node);
-            note_who_is_down(&mut down_since, &view.state, now, |_| true);
-            note_who_is_down(&mut missed_since, &view.state, now, |node| !is_expected(node));
+            let age = self.view.age().unwrap_or_default();
+            note_who_is_down(&mut down_since, &view.state, age, now, |_| true);
+            note_who_is_down(&mut missed_since, &view.state, age, now, |node| !is_expected(node));
             let group0 = self.groups.load().get(GroupId::CLUSTER).cloned();
             if !group0.is_some_and(|group| group.leads_here) {
                 self.alarms.set_standing(Standing::Unrepaired, None);
@@ -124,14 +127,15 @@ impl Repairer {
     }
 }
 
-/// Notes since when nodes have been down, of those that count.
+/// Notes since when nodes have been down, of those that count, by a state of this age.
 fn note_who_is_down(
     since: &mut BTreeMap<NodeId, Instant>,
     state: &ClusterState,
+    age: Duration,
     now: Instant,
     counts: impl Fn(&NodeId) -> bool,
 ) {
-    let is_down = |node: &NodeId| counts(node) && state.is_down(*node);
+    let is_down = |node: &NodeId| age < VIEW_AGE_MAX && counts(node) && state.is_down(*node);
     since.retain(|node, _| is_down(node));
     for node in state.nodes.keys().filter(|node| is_down(node)) {
         since.entry(*node).or_insert(now);
@@ -160,8 +164,20 @@ mod tests {
         for health in [Health::Down, Health::Up, Health::Down, Health::Down] {
             now += LOOK_EVERY;
             state.nodes.get_mut(&node).unwrap().health = health;
-            note_who_is_down(&mut since, &state, now, |_| true);
+            note_who_is_down(&mut since, &state, Duration::ZERO, now, |_| true);
         }
         assert_eq!(since, BTreeMap::from([(node, now - LOOK_EVERY)]));
+    }
+
+    #[test]
+    fn a_node_that_was_cut_off_counts_anew() {
+        let (mut state, node) = ((*first_view().state).clone(), NodeId::from_u128(2));
+        state.nodes.get_mut(&node).unwrap().health = Health::Down;
+        let (mut since, mut now) = (BTreeMap::new(), Instant::now());
+        for age in [Duration::ZERO, VIEW_AGE_MAX, Duration::ZERO] {
+            now += VIEW_AGE_MAX;
+            note_who_is_down(&mut since, &state, age, now, |_| true);
+        }
+        assert_eq!(since, BTreeMap::from([(node, now)]));
     }
 }
