@@ -7,6 +7,7 @@ use kvapi::upkeep::{
     FINISH_UPGRADE_PATH, FinishUpgradeAnswer, FinishUpgradeRequest, MAINTENANCE_PATH,
     MaintenanceAnswer, MaintenanceRequest, READ_ONLY_PATH, ReadOnlyAnswer, ReadOnlyRequest,
 };
+use kvapi::{Outcome, Retry};
 use kvcore::{Level, Version};
 
 use super::app::App;
@@ -55,7 +56,7 @@ pub async fn set_read_only(
         problem
             .detail
             .push_str("; other partitions may have followed the order: repeat it, or undo it");
-        Refusal::from(problem)
+        Refusal::from(problem.with_outcome(Outcome::Unknown, Retry::Safe))
     })?;
     Ok(Json(ReadOnlyAnswer { versions: versions.into_iter().map(Version::get).collect() }))
 }

@@ -44,7 +44,7 @@ pub struct Fake {
     pub reports: Mutex<BTreeMap<NodeId, NodeReport>>,
     /// Data that was ordered to be replaced.
     pub replaced: Mutex<Vec<(NodeId, Vec<PartitionId>)>>,
-    /// Calls wait while this holds true.
+    /// Calls wait while this holds true, and an order to be read-only misses a partition.
     pub held: watch::Sender<bool>,
     /// How many more times n3 is asked in vain for what it supports.
     pub asked_in_vain: AtomicUsize,
@@ -384,6 +384,9 @@ impl Service for Fake {
             let mut store = self.store.lock().unwrap();
             let Store { state, rows } = &mut *store;
             rows.apply(state, Command::SetReadOnly { millis });
+            if *self.held.borrow() {
+                return Err(RequestError::NoLeader { partition: PartitionId::new(1) });
+            }
             Ok(vec![state.version])
         })
     }

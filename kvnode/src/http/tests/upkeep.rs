@@ -23,3 +23,14 @@ async fn an_upgrade_is_finished_although_the_last_node_was_restarted_a_moment_ag
     assert_eq!(answer.status, 200, "{}", String::from_utf8_lossy(&answer.body));
     assert_eq!(server.backend().view().unwrap().state.level, Level::NEWEST);
 }
+
+#[tokio::test]
+async fn an_order_to_be_read_only_that_missed_a_partition_does_not_claim_to_have_done_nothing() {
+    let server = TestServer::founded().await;
+    server.backend().held.send_replace(true);
+    let answer =
+        server.connect().await.ask("POST /v1/admin/read-only", JSON, br#"{"on":true}"#).await;
+    assert_eq!(answer.code(), "no-leader");
+    let problem: serde_json::Value = serde_json::from_slice(&answer.body).unwrap();
+    assert_eq!(problem["outcome"], "unknown");
+}
