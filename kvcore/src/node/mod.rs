@@ -2,6 +2,7 @@
 
 mod core;
 mod disk;
+mod dispatch;
 mod expiry;
 mod partition_reconciler;
 mod peers;

@@ -28,7 +28,7 @@ use super::access::{Caller, Need};
 use super::answers;
 use super::app::App;
 use super::extract::{Deadline, NoParams, Params, json};
-use super::keys::{TimeoutHeader, WriteHeaders};
+use super::key_params::{TimeoutHeader, WriteHeaders};
 use super::problem::{Refusal, of_request, refuse};
 use super::quotas::Share;
 use super::read_turns::ReadTurns;

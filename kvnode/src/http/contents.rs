@@ -22,7 +22,7 @@ use kvcore::{Level, Version};
 use super::app::App;
 use super::body::read;
 use super::extract::{Deadline, Params};
-use super::keys::Binary;
+use super::key_params::Binary;
 use super::problem::{Refusal, not_initialised, of_body, of_request, refuse};
 use super::watchdog::OpenRequest;
 use super::writes::require_level;

@@ -22,6 +22,7 @@ mod contents;
 mod extract;
 mod first_line;
 mod hot_keys;
+mod key_params;
 mod keys;
 pub mod limits;
 mod places;

@@ -22,7 +22,7 @@ use super::access::{Caller, Need};
 use super::answers::counted;
 use super::app::App;
 use super::extract::{Deadline, Params};
-use super::keys::TimeoutHeader;
+use super::key_params::TimeoutHeader;
 use super::problem::{Refusal, of_request, refuse};
 use super::values::{bytes_of, text_or_base64};
 use super::writes::require_level;
