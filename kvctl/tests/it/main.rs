@@ -6,6 +6,7 @@ mod confirmation;
 mod dev;
 mod fake;
 mod plans;
+mod scrub;
 mod simulate;
 mod single;
 mod support;

@@ -68,3 +68,25 @@ impl ReadTurns {
         Arc::clone(tried.entry(partition).or_default())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::future::pending;
+
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_so_many_reads_begin_however_many_partitions_are_slow() {
+        let (turns, begun) = (ReadTurns::new(200), Cell::new(0));
+        let read = async || {
+            begun.set(begun.get() + 1);
+            pending::<()>().await;
+        };
+        let reads = (0..200).map(|it| turns.take(Some(PartitionId::new(it)), read()));
+        assert!(timeout(10 * PATIENCE, join_all(reads)).await.is_err());
+        assert!(begun.get() <= TURNS + ASIDE_MAX, "{begun:?}");
+    }
+}

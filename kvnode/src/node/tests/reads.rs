@@ -1,5 +1,7 @@
 //! What readers and watchers are shown, on a node that is a cluster by itself.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use kvcore::LogIndex;
 use kvcore::partition::{Action, Command, Condition, Lifetime, Write};
@@ -30,7 +32,9 @@ async fn next(watching: &mut Watching) -> Notice {
 /// The versions that are told before the next event of this key.
 async fn told_before(watching: &mut Watching, key: &str) -> Vec<u64> {
     let mut versions = Vec::new();
+    let deadline = within(PATIENCE).deadline;
     loop {
+        assert!(Instant::now() < deadline, "nothing of {key} after {} events", versions.len());
         match next(watching).await {
             Notice::Event { event, .. } if event.key == key => return versions,
             Notice::Event { event, .. } => versions.push(event.version.get()),
