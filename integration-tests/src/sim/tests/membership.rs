@@ -361,3 +361,21 @@ fn a_sole_voter_that_lost_its_vote_does_not_lead_the_same_term_twice() {
     }
     stage.ends_well();
 }
+
+#[test]
+fn a_difference_stays_on_record_when_only_some_copies_are_compared_for_a_move() {
+    let mut stage = Stage::of(3, 1);
+    let (leader, away) = (stage.leader(), stage.followers()[0]);
+    stage.world.kill(away, FOR_EVER);
+    stage.run(5 * SECONDS);
+    // As an earlier leader has left it.
+    let command = Command::NoteCompared { differ: true };
+    let noted = stage.ask(leader, |reply| Event::Write { partition: PARTITION, command, reply });
+    stage.await_answer(noted);
+    stage.hold(Some(Hold::At(Step::Verified)));
+    let Change::Replace { old, new } = stage.replace(away, 3) else { unreachable!() };
+    stage.plan(&[Change::ReplaceLost { old, new }]);
+    stage.await_step(Step::Verified);
+    stage.run(SECONDS);
+    assert!(stage.world.summary(leader, group()).expect("it runs").compared.differ);
+}
