@@ -50,7 +50,7 @@ async fn nodes_are_upgraded_one_by_one_under_load_and_may_go_back_until_it_is_fi
     wait_check(&cluster, STOP_DEADLINE).await?;
 
     let finished = kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
-    ensure!(finished == "feature level 4 -> 6\n", "{finished}");
+    ensure!(finished == "feature level 5 -> 6\n", "{finished}");
     let again = kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
     ensure!(again.contains("nothing to finish"), "{again}");
     kvctl_ok(&cluster, &["scrub"]).await?;
