@@ -366,7 +366,7 @@ fn a_sole_voter_that_lost_its_vote_does_not_lead_the_same_term_twice() {
 fn a_difference_stays_on_record_when_only_some_copies_are_compared_for_a_move() {
     let mut stage = Stage::of(3, 1);
     let (leader, away) = (stage.leader(), stage.followers()[0]);
-    stage.world.kill(away, FOR_EVER);
+    stage.world.kill(away, FOR_EVER / 2);
     stage.run(5 * SECONDS);
     // As an earlier leader has left it.
     let command = Command::NoteCompared { differ: true };
