@@ -6,7 +6,7 @@ mod others;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -299,12 +299,13 @@ impl Node {
             peers: peers.clone(),
             router: Arc::clone(&router),
             acceptor,
-            seeds: config.seeds,
+            seeds: config.seeds.clone(),
             state,
             unreadable: Lasting::default(),
             alarms: alarms.clone(),
         };
         let views = ViewSource {
+            seeds: config.seeds.into(),
             local: local.clone(),
             peers: peers.clone(),
             router: Arc::clone(&router),
@@ -479,6 +480,11 @@ impl Node {
     /// Asks group 0's leader for a newer view; whatever is in force after this time stays.
     pub async fn refresh_view(&self, patience: Duration) {
         self.views.refresh(patience).await;
+    }
+
+    /// The nodes that answer at the addresses of the seeds.
+    pub async fn nodes_at_seeds(&self) -> BTreeSet<NodeId> {
+        self.views.ask_seeds().await
     }
 
     /// What this node tells of itself.

@@ -137,8 +137,8 @@ impl PeerService for PeerCalls {
         }
     }
 
-    fn epoch_seen(&self, from: NodeId, peer_address: &str, epoch: Epoch) {
-        self.epochs.seen(from, peer_address, epoch);
+    fn epoch_seen(&self, peer_address: &str, epoch: Epoch) {
+        self.epochs.seen(peer_address, epoch);
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join;
 use kvcore::ReplicaId;
 use kvcore::cluster::{ClusterCommand, ClusterRefusal};
 use placement::{NodeId, NodeName, PartitionId};
@@ -48,13 +49,19 @@ pub struct Survivor {
 pub async fn find(service: &dyn Service, deadline: Instant) -> Result<Findings, OrderError> {
     loop {
         let view = newest_view(service).await?;
-        let mut reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
+        let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT);
+        let (mut reports, mut at_seeds) = join(reports, service.nodes_at_seeds()).await;
+        at_seeds.retain(|node| !view.state.is_barred(*node));
         reports.retain(|node, _| !view.state.is_barred(*node));
         let found = findings(view, &reports);
-        let reached = |node: &NodeId| Some([*node, witness(&found.view, &reports, *node)?]);
-        let Some(pair) = found.gone.iter().find_map(reached) else { return Ok(found) };
+        let name = |node| name_of(&found.view, node);
+        let reached = |node: &NodeId| match at_seeds.contains(node) {
+            // It has moved, and the connections have yet to follow.
+            true => Some((name(*node), service.node_name().to_string())),
+            false => Some((name(*node), name(witness(&found.view, &reports, *node)?))),
+        };
+        let Some((node, witness)) = found.gone.iter().find_map(reached) else { return Ok(found) };
         if Instant::now() + SETTLE_POLL + REPORT_TIMEOUT >= deadline {
-            let [node, witness] = pair.map(|it| name_of(&found.view, it));
             return Err(OrderError::StillReached { node, witness });
         }
         // It may have died just now.
@@ -213,6 +220,20 @@ mod tests {
             recover(&service, &[name("n2"), name("n3")], Instant::now()).await.unwrap_err();
         assert!(refusal.to_string().starts_with("n3 is still connected to n1"), "{refusal}");
         assert!(find(&service, Instant::now()).await.is_err(), "nor is it proposed");
+    }
+
+    #[tokio::test]
+    async fn a_node_that_answers_as_a_seed_is_not_given_up() {
+        let (mut service, view) = (Fake::founded(), first_view());
+        let mut reports = reports(&view, &[2, 3]);
+        for report in reports.values_mut() {
+            report.unreachable = [2, 3].map(|it| (NodeId::from_u128(it), String::new())).into();
+        }
+        *service.reports.lock().unwrap() = reports;
+        assert_eq!(find(&service, Instant::now()).await.unwrap().gone.len(), 2);
+        service.at_seeds.insert(NodeId::from_u128(3));
+        let refusal = find(&service, Instant::now()).await.unwrap_err();
+        assert!(refusal.to_string().starts_with("n3 is still connected to n1"), "{refusal}");
     }
 
     #[test]

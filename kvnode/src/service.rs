@@ -165,6 +165,9 @@ pub trait Service: Debug + Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<ClusterOutcome, RequestError>>;
 
+    /// The nodes that answer at the addresses of the seeds.
+    fn nodes_at_seeds(&self) -> BoxFuture<'_, BTreeSet<NodeId>>;
+
     /// Has group 0, which has lost its majority, go on from this node alone; `gone` are given up.
     fn recover_group0(
         &self,

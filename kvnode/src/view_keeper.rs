@@ -3,11 +3,12 @@
 //! Cores push views and ask for them as well. This task is for what they do not see: an epoch in the
 //! header of a frame, and the age of a view that nobody changes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
-use kvcore::cluster::ClusterState;
+use futures_util::future::{join, join_all};
+use kvcore::cluster::{ClusterState, Health};
 use kvcore::{Event, GroupId, Revision};
 use placement::{Epoch, NodeId};
 use tokio::sync::mpsc;
@@ -28,7 +29,6 @@ const SIGHTINGS_MAX: usize = 8;
 /// A newer epoch in the header of a frame.
 #[derive(Debug)]
 struct Sighting {
-    node: NodeId,
     peer_address: String,
     epoch: Epoch,
 }
@@ -41,11 +41,11 @@ pub(crate) struct EpochWatch {
 
 impl EpochWatch {
     /// Another node works under a newer epoch.
-    pub fn seen(&self, node: NodeId, peer_address: &str, epoch: Epoch) {
+    pub fn seen(&self, peer_address: &str, epoch: Epoch) {
         // With a full queue the view is being fetched already.
         if self.sightings.capacity() > 0 {
             let peer_address = peer_address.to_owned();
-            let _ = self.sightings.try_send(Sighting { node, peer_address, epoch });
+            let _ = self.sightings.try_send(Sighting { peer_address, epoch });
         }
     }
 }
@@ -57,6 +57,7 @@ pub(crate) struct ViewSource {
     pub peers: Peers,
     pub router: Arc<Router>,
     pub core: CoreHandle,
+    pub seeds: Arc<[String]>,
 }
 
 /// Keeps the view new, for as long as the node runs.
@@ -80,14 +81,14 @@ impl ViewKeeper {
     }
 
     pub async fn run(mut self) {
-        self.source.ask_all().await;
+        join(self.source.ask_all(), self.source.ask_seeds()).await;
         for turn in 0.. {
             match timeout(INTERVAL, self.sightings.recv()).await {
                 Ok(Some(sighting)) => self.source.fetch(sighting).await,
                 Ok(None) => return,
                 Err(_elapsed) => {
                     self.source.confirm().await;
-                    self.source.ask_in_turn(turn).await;
+                    join(self.source.ask_in_turn(turn), self.source.ask_seed_in_turn(turn)).await;
                 }
             }
         }
@@ -104,21 +105,8 @@ impl ViewSource {
 
     /// Fetches the view of a node that works under a newer epoch.
     async fn fetch(&self, sighting: Sighting) {
-        if self.local.view().epoch() >= sighting.epoch || self.local.cluster().is_none() {
-            return;
-        }
-        let request = PeerRequest::FetchView { newer_than: self.local.view().revision() };
-        let deadline = Instant::now() + ASK_TIMEOUT;
-        let answer = self.peers.call_address(&sighting.peer_address, request, deadline).await;
-        match answer {
-            Ok((_, PeerAnswer::View { newer: Some(state), confirmed: _ })) => {
-                self.adopt(*state).await;
-            }
-            Ok(_) => {}
-            Err(error) => {
-                let node = self.local.view().name_of(sighting.node);
-                tracing::debug!(%node, %error, "cannot fetch a newer view");
-            }
+        if self.local.view().epoch() < sighting.epoch {
+            self.ask_at(&sighting.peer_address).await;
         }
     }
 
@@ -155,6 +143,48 @@ impl ViewSource {
         if let Some(node) = others.get(turn % others.len().max(1)) {
             self.ask(*node, view.state.revision).await;
         }
+    }
+
+    /// Asks all seeds, and returns who has answered. They may be nodes that have moved, unknown to this node's directory.
+    pub async fn ask_seeds(&self) -> BTreeSet<NodeId> {
+        // The first view comes with the founding, or with the registration.
+        if self.local.view().load().is_none() {
+            return BTreeSet::new();
+        }
+        join_all(self.other_seeds().map(|seed| self.ask_at(seed)))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
+    /// Asks one seed after the other while a node is missing: it may have recovered the cluster at another address.
+    async fn ask_seed_in_turn(&self, turn: usize) {
+        let Some(view) = self.local.view().load() else { return };
+        let is_one_missing = !self.peers.troubles().is_empty()
+            || view.state.nodes.values().any(|node| node.health != Health::Up);
+        let seeds: Vec<_> = self.other_seeds().collect();
+        if is_one_missing && let Some(seed) = seeds.get(turn % seeds.len().max(1)) {
+            self.ask_at(seed).await;
+        }
+    }
+
+    fn other_seeds(&self) -> impl Iterator<Item = &String> {
+        self.seeds.iter().filter(|seed| **seed != self.local.registration().peer_address)
+    }
+
+    /// Asks whoever listens at an address, once this node has a cluster; returns who that is.
+    async fn ask_at(&self, address: &str) -> Option<NodeId> {
+        self.local.cluster()?;
+        let request = PeerRequest::FetchView { newer_than: self.local.view().revision() };
+        let answer = self.peers.call_address(address, request, Instant::now() + ASK_TIMEOUT).await;
+        let (node, answer) = answer
+            .inspect_err(|error| tracing::debug!(%error, "cannot fetch a newer view"))
+            .ok()?;
+        if let PeerAnswer::View { newer: Some(state), confirmed: _ } = answer {
+            self.adopt(*state).await;
+        }
+        Some(node)
     }
 
     /// Asks one node; returns whether it knows what is newest.

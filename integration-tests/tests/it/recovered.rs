@@ -133,3 +133,17 @@ async fn a_cluster_of_three_goes_on_from_one_node_and_grows_again() -> anyhow::R
     println!("writes: {:?}", ledger.totals());
     cluster.finish()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_old_majority_learns_from_its_seeds_of_a_recovery_at_another_address()
+-> anyhow::Result<()> {
+    let mut cluster = Cluster::start(ClusterOptions::default()).await?;
+    cluster.nodes().iter().try_for_each(|node| node.kill())?;
+    let _unused = cluster.change_peer_port(2)?;
+    let seeds: Vec<_> = cluster.nodes().iter().map(|node| node.peer_address()).collect();
+    (0..3).for_each(|it| cluster.set_seeds(it, &seeds));
+    cluster.node(2).start()?;
+    recover(&cluster).await?;
+    come_back_in_vain(&cluster, &[0, 1]).await?;
+    cluster.finish()
+}

@@ -97,7 +97,7 @@ impl PeerService for Peer {
         }
     }
 
-    fn epoch_seen(&self, _: NodeId, _: &str, _: Epoch) {}
+    fn epoch_seen(&self, _: &str, _: Epoch) {}
 }
 
 /// Stands in for the core of node 1.

@@ -165,6 +165,10 @@ impl Service for NodeService {
         Box::pin(async move { self.node.router().cluster(command, deadline).await })
     }
 
+    fn nodes_at_seeds(&self) -> BoxFuture<'_, BTreeSet<NodeId>> {
+        Box::pin(self.node.nodes_at_seeds())
+    }
+
     fn recover_group0(
         &self,
         node: NodeId,

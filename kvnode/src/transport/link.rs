@@ -60,7 +60,7 @@ impl Link {
         &self.local
     }
 
-    /// Dials the address that the directory gives the peer now, and then one that the peer has named; else says how long to pause.
+    /// Dials an address that the peer has named, and then the one that the directory gives it now; else says how long to pause.
     pub async fn connect(&mut self, node: NodeId, channel: Channel) -> Result<Greeted, Duration> {
         let address = self
             .local
@@ -74,7 +74,7 @@ impl Link {
             return Err(self.back_off.next());
         }
         let mut dialled = Err(ConnectError::UnknownNode { node });
-        for address in [address, claimed].into_iter().flatten() {
+        for address in [claimed, address].into_iter().flatten() {
             dialled = dial(&self.local, &address, Some(node), channel).await;
             if dialled.is_ok() {
                 break;

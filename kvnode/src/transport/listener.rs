@@ -49,7 +49,7 @@ pub trait PeerService: Send + Sync + 'static {
     fn request(&self, from: NodeId, request: PeerRequest, deadline: Instant, answerer: Answerer);
 
     /// Another node, reached at this peer address, works under this epoch.
-    fn epoch_seen(&self, from: NodeId, peer_address: &str, epoch: Epoch);
+    fn epoch_seen(&self, peer_address: &str, epoch: Epoch);
 }
 
 /// Accepts connections until it is dropped.
@@ -378,7 +378,7 @@ impl Connection {
                 None => Some(remote.peer_address.clone()),
             });
             if let Some(address) = known {
-                self.service.epoch_seen(remote.node, &address, frame.sender.epoch);
+                self.service.epoch_seen(&address, frame.sender.epoch);
             }
         }
         Ok(())

@@ -48,6 +48,8 @@ pub struct Fake {
     pub held: watch::Sender<bool>,
     /// How many more times n3 is asked in vain for what it supports.
     pub asked_in_vain: AtomicUsize,
+    /// Who answers at the addresses of the seeds.
+    pub at_seeds: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Default)]
@@ -68,6 +70,7 @@ impl Fake {
             replaced: Mutex::default(),
             held: watch::Sender::new(false),
             asked_in_vain: AtomicUsize::new(0),
+            at_seeds: BTreeSet::new(),
         }
     }
 
@@ -290,6 +293,10 @@ impl Service for Fake {
             }
             levels
         })
+    }
+
+    fn nodes_at_seeds(&self) -> BoxFuture<'_, BTreeSet<NodeId>> {
+        Box::pin(async { self.at_seeds.clone() })
     }
 
     fn recover_group0(

@@ -129,7 +129,7 @@ impl PeerService for Recorder {
         }
     }
 
-    fn epoch_seen(&self, _: NodeId, _: &str, epoch: Epoch) {
+    fn epoch_seen(&self, _: &str, epoch: Epoch) {
         self.epochs.lock().unwrap().push(epoch);
     }
 }
