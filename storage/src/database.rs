@@ -243,19 +243,32 @@ fn open_engine(
         trash::postpone_deletions(&mut options)?;
         DB::open_cf_descriptors(&options, &store, options::families(settings, compacts)?)
     };
-    let was_copying = !snapshot::list(path).map_err(io)?.is_empty();
-    if let Some(synced) = synced::mark(path, synced::MANIFEST).filter(|_| was_copying) {
-        let inspect = || {
-            let (options, families) =
-                (options::database(settings, false)?, options::families(settings, false)?);
-            DB::open_cf_descriptors_read_only(&options, &store, families, false)
-        };
-        manifest::take_back_ingestion(&store, synced, inspect).map_err(io)?;
-    }
-    open().map_err(|source| match is_in_the_data(&source) {
+    let inspect = || {
+        let (options, families) =
+            (options::database(settings, false)?, options::families(settings, false)?);
+        DB::open_cf_descriptors_read_only(&options, &store, families, false)
+    };
+    let refusal = |source| match is_in_the_data(&source) {
         true => OpenError::Damaged { path: path.clone(), source: Damage::Engine(source) },
         false => OpenError::Unavailable { path: path.clone(), source },
-    })
+    };
+    let was_copying = !snapshot::list(path).map_err(io)?.is_empty();
+    if let Some(synced) = synced::mark(path, synced::MANIFEST).filter(|_| was_copying) {
+        manifest::take_back_ingestion(&store, synced, inspect).map_err(io)?;
+    }
+    // RocksDB misses a log file only if the next one names it, and the one that a start begins does not.
+    if let Some(synced) = synced::mark(path, synced::WAL).filter(|it| it.offset > 0)
+        && let file = wal::path(&store, synced.log)
+        && !file.try_exists().map_err(io)?
+    {
+        let needed =
+            inspect().and_then(|db| db.property_int_value("rocksdb.min-log-number-to-keep"));
+        if needed.map_err(refusal)?.is_some_and(|oldest| oldest <= synced.log) {
+            let source = Damage::Wal(wal::WalDamage { file, offset: 0 });
+            return Err(OpenError::Damaged { path: path.clone(), source });
+        }
+    }
+    open().map_err(refusal)
 }
 
 impl std::fmt::Debug for Database {

@@ -125,9 +125,9 @@ pub(super) fn last_write_end(file: &File) -> io::Result<u64> {
 
 /// Refuses a log that ends before the mark. RocksDB knows the lengths of all files but the newest.
 fn require_marked(store: &Path, synced: Position) -> Result<(), WalError> {
-    let file = store.join(format!("{:06}.log", synced.log));
+    let file = path(store, synced.log);
     let offset = match logs(store)?.iter().find(|(log, _)| *log >= synced.log) {
-        // Its content is in table files by now, or RocksDB will miss it.
+        // Its content may be in table files by now: the manifest will tell.
         Some((log, _)) if *log > synced.log => return Ok(()),
         Some(_) => match first_flaw(File::open(&file)?, synced.offset.saturating_sub(1))? {
             Some((offset, _)) => offset,
@@ -136,6 +136,11 @@ fn require_marked(store: &Path, synced: Position) -> Result<(), WalError> {
         None => 0,
     };
     if offset < synced.offset { Err(WalError::Damage(WalDamage { file, offset })) } else { Ok(()) }
+}
+
+/// The log file with this number.
+pub(super) fn path(store: &Path, log: u64) -> PathBuf {
+    store.join(format!("{log:06}.log"))
 }
 
 /// The log files with their numbers, the oldest first.

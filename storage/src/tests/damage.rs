@@ -190,6 +190,28 @@ fn a_log_that_ends_before_its_mark_refuses_to_open() {
 }
 
 #[test]
+fn the_marked_log_file_may_be_gone_only_once_it_is_flushed() {
+    let fixture = store_with_a_log();
+    fixture.database.sync_and_mark();
+    let lost = fixture.crash();
+    let (log, _) = newest_log(&lost);
+    fs::remove_file(&log).unwrap();
+    // As a start leaves it that is cut short.
+    fs::write(log.with_file_name("000999.log"), b"").unwrap();
+    assert!(matches!(try_open(lost.path()), Err(OpenError::Damaged { .. })));
+
+    let started = fixture.crash();
+    drop(open(started.path()));
+    fs::copy(lost.path().join("SYNCED"), started.path().join("SYNCED")).unwrap();
+    fixture.flush();
+    for copy in [started, fixture.crash()] {
+        // RocksDB deletes it in the background.
+        let _ = fs::remove_file(copy.path().join("db").join(log.file_name().unwrap()));
+        assert_eq!(records_in(copy.path()), RECORDS);
+    }
+}
+
+#[test]
 fn a_write_that_was_under_way_when_the_log_was_marked_may_be_lost() {
     let mut fixture = store_with_a_log();
     let before = newest_log(&fixture.directory).1.len();
