@@ -26,6 +26,9 @@ use model::KeyModel;
 pub const OPERATIONS_PER_KEY_MAX: usize = 300;
 /// Time to search one key. Running out of it is a failure, not a pass.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// Unseen writes of unknown outcome that are tried together at first, and the time for each such try.
+const UNSEEN_AT_ONCE: usize = 6;
+const TRY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What was checked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -89,6 +92,9 @@ fn check_key(operations: &[&Operation], verdict: &mut Verdict) -> anyhow::Result
         .filter(|value| seen.values.contains(value))
         .count();
     check_order_of_versions(operations)?;
+    if few_unseen_writes_explain(operations, &seen) {
+        return Ok(());
+    }
     let steps = model::operations(operations, &seen);
     // Fewer reads may only make an order harder to find, so what is found for them holds for all.
     let merged = model::merge_reads(&steps);
@@ -100,6 +106,21 @@ fn check_key(operations: &[&Operation], verdict: &mut Verdict) -> anyhow::Result
         CheckResult::Illegal => bail!("no order of the operations explains what was seen"),
         CheckResult::Unknown => bail!("no order was found within {SEARCH_TIMEOUT:?}"),
     }
+}
+
+/// Each write of unknown outcome whose value nobody saw doubles the search. Any of them may never have taken effect, so an
+/// order with just a few holds for all.
+fn few_unseen_writes_explain(operations: &[&Operation], seen: &Seen) -> bool {
+    let (mut unseen, others): (Vec<&Operation>, Vec<&Operation>) =
+        operations.iter().partition(|it| {
+            let is_seen = it.call.value().is_some_and(|value| seen.values.contains(&value));
+            it.call.is_write() && it.outcome == Outcome::Unknown && !is_seen
+        });
+    unseen.sort_by_key(|it| it.called);
+    unseen.windows(UNSEEN_AT_ONCE).any(|few| {
+        let steps = model::merge_reads(&model::operations(&[&others, few].concat(), seen));
+        check_operations_timeout(&steps, TRY_TIMEOUT) == CheckResult::Ok
+    })
 }
 
 fn count(operations: &[&Operation], verdict: &mut Verdict) {

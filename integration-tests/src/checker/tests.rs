@@ -395,3 +395,19 @@ fn reads_are_not_merged_over_a_change_that_lies_between_them() {
         .during(50, 110, Call::Get, Outcome::Absent)
         .must_be_taken();
 }
+
+/// As happens when a key cannot be reached for long, and one of the writes of that time arrives late.
+#[test]
+fn one_late_write_is_found_among_many_without_an_answer() {
+    let unanswered = |story: Story, value| story.then(Call::Put(value), Outcome::Unknown);
+    (1..30)
+        .fold(Story::default(), unanswered)
+        .then(Call::Get, found(1, 1))
+        .then(Call::DeleteIf(1), Outcome::Refused(Some(2)))
+        .must_be_taken();
+    (1..9)
+        .fold(Story::default(), unanswered)
+        .then(Call::Get, found(1, 1))
+        .then(Call::Get, Outcome::Absent)
+        .must_be_refused("no order of the operations");
+}
