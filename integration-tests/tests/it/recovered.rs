@@ -144,6 +144,10 @@ async fn an_old_majority_learns_from_its_seeds_of_a_recovery_at_another_address(
     (0..3).for_each(|it| cluster.set_seeds(it, &seeds));
     cluster.node(2).start()?;
     recover(&cluster).await?;
+    // From its next start on it does not dial them, which would tell them where it is.
+    hold(Duration::from_secs(4)).await;
+    cluster.node(2).kill()?;
+    cluster.restart(2).await?;
     come_back_in_vain(&cluster, &[0, 1]).await?;
     cluster.finish()
 }
