@@ -1,4 +1,4 @@
-# Alerts for Prometheus. docs/runbooks.md has an entry for each, docs/operations.md says how to install them.
+# Alerts for Prometheus. docs/runbooks.md has an entry for each, docs/monitoring.md says how to install them.
 #
 # `critical` pages somebody at any hour: clients are affected, or soon will be, and it does not pass by itself.
 # `warning` is for working hours.
