@@ -18,6 +18,7 @@ from cluster import Cluster
 ROOT = Path(__file__).parents[3]
 README = ROOT / "clients" / "python" / "README.md"
 API = ROOT / "docs" / "api.md"
+API_ADVANCED = ROOT / "docs" / "api-advanced.md"
 RECIPES = ROOT / "docs" / "recipes"
 
 

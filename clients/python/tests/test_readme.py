@@ -7,11 +7,12 @@ from typing import Any
 
 import pytest
 from cluster import Cluster
-from examples import API, README, RECIPES, examples, run
+from examples import API, API_ADVANCED, README, RECIPES, examples, run
 
 from ringkv import Client
 
-PAGES = {README: 10, API: 9} | {page: 1 for page in RECIPES.glob("*.md") if page.stem != "README"}
+PAGES = {README: 10, API: 5, API_ADVANCED: 5}
+PAGES |= {page: 1 for page in RECIPES.glob("*.md") if page.stem != "README"}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)

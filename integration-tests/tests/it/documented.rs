@@ -11,8 +11,9 @@ use tokio::process::Command;
 #[allow(dead_code)] // It is a program as well.
 mod tour;
 
-/// A page with examples: lines that begin with `$` and what they print.
-const PAGE: &str = include_str!("../../../docs/api.md");
+/// Pages with examples, which run in one shell: lines that begin with `$` and what they print.
+const PAGE: &str =
+    concat!(include_str!("../../../docs/api.md"), include_str!("../../../docs/api-advanced.md"));
 
 /// Stands between what two commands print.
 const MARK: &str = "--- next";
