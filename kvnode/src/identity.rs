@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use kvcore::ClusterId;
 use kvcore::cluster::Registration;
 use placement::NodeId;
+use tokio::sync::watch;
 
 use crate::security::Credentials;
 use crate::view::ViewHandle;
@@ -24,13 +25,16 @@ struct Shared {
     cluster: OnceLock<ClusterId>,
     /// The addresses that members have greeted with.
     claimed: Mutex<BTreeMap<NodeId, String>>,
+    /// Changes when a peer connects to this node. Only peers that this node dials have an entry.
+    greetings: Mutex<BTreeMap<NodeId, watch::Sender<()>>>,
 }
 
 impl LocalNode {
     /// A node as it starts: `cluster` is what its disk says.
     #[must_use]
     pub fn new(registration: Registration, cluster: Option<ClusterId>, view: ViewHandle) -> Self {
-        let shared = Shared { registration, cluster: OnceLock::new(), claimed: Mutex::default() };
+        let (claimed, greetings) = Default::default();
+        let shared = Shared { registration, cluster: OnceLock::new(), claimed, greetings };
         let local = Self { shared: Arc::new(shared), view, credentials: None };
         if let Some(cluster) = cluster {
             local.belongs_to(cluster);
@@ -87,6 +91,21 @@ impl LocalNode {
     /// Where a member has said that it is reached, if the directory had another address then.
     pub(crate) fn claimed_address(&self, node: NodeId) -> Option<String> {
         self.shared.claimed.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned()
+    }
+
+    /// Records that a peer has connected to this node.
+    pub(crate) fn note_greeting(&self, node: NodeId) {
+        let greetings = self.shared.greetings.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(greeting) = greetings.get(&node) {
+            greeting.send_replace(());
+        }
+    }
+
+    /// Subscribes to the connections that a peer makes to this node from now on.
+    pub(crate) fn greetings_of(&self, node: NodeId) -> watch::Receiver<()> {
+        let mut greetings = self.shared.greetings.lock().unwrap_or_else(PoisonError::into_inner);
+        greetings.retain(|_, greeting| !greeting.is_closed());
+        greetings.entry(node).or_default().subscribe()
     }
 
     /// The view in force.

@@ -8,9 +8,11 @@ use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{kvctl, kvctl_ok, wait_check};
-use integration_tests::wait::wait_for;
+use integration_tests::wait::{hold, wait_for};
 
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
+/// After this long without a connection, a node pauses for 600 to 800 ms between dials.
+const LONGEST_BACK_OFF_AFTER: Duration = Duration::from_millis(800);
 
 /// Load with a name of its own for each node that is restarted.
 const PREFIXES: [&str; 3] = ["while-n1", "while-n2", "while-n3"];
@@ -55,6 +57,23 @@ async fn with_each_node_in_maintenance_while_it_restarts_no_write_through_the_ot
         is_refused.then_some(()).ok_or(reason)
     })
     .await?;
+    cluster.finish()
+}
+
+/// Each peer has two connections with independent back-offs. Raft messages on one of them make a node ready, while
+/// `status` depends on the other.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_node_that_is_ready_is_not_reported_as_down() -> anyhow::Result<()> {
+    let cluster = Cluster::start(ClusterOptions::default()).await?;
+    for round in 0..3 {
+        cluster.node(2).terminate(STOP_DEADLINE).await?;
+        hold(LONGEST_BACK_OFF_AFTER).await;
+        cluster.restart(2).await?;
+        let (first, second) = tokio::try_join!(cluster.status(0), cluster.status(1))?;
+        for down in [first, second].map(|status| status.availability.nodes_down) {
+            ensure!(down.is_empty(), "round {round}: {down:?} is ready, but reported as down");
+        }
+    }
     cluster.finish()
 }
 

@@ -186,8 +186,11 @@ impl CallsTask {
                 Err(pause) => {
                     self.shared.away.store(true, Ordering::Release);
                     self.fail_queued();
-                    tokio::time::sleep(pause).await;
-                    self.fail_queued();
+                    match link.pause(pause).await {
+                        // The peer is back, so requests wait for the next dial.
+                        true => self.shared.away.store(false, Ordering::Release),
+                        false => self.fail_queued(),
+                    }
                 }
             }
         }

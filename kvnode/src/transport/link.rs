@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 
 use metrics::counter;
 use placement::NodeId;
+use tokio::sync::watch;
+use tokio::time::timeout;
 
 use super::frame::FrameError;
 use super::hello::{Channel, ConnectError, Greeted, dial};
@@ -47,13 +49,22 @@ pub(super) struct Link {
     local: LocalNode,
     troubles: Troubles,
     back_off: BackOff,
+    /// Changes when the peer connects to this node.
+    greetings: watch::Receiver<()>,
     /// What the peer did wrong on its connections.
     breaches: Lasting<&'static str>,
 }
 
 impl Link {
-    pub fn new(local: LocalNode, troubles: Troubles) -> Self {
-        Self { local, troubles, back_off: BackOff::new(), breaches: Lasting::default() }
+    pub fn new(local: LocalNode, node: NodeId, troubles: Troubles) -> Self {
+        let greetings = local.greetings_of(node);
+        Self { local, troubles, back_off: BackOff::new(), greetings, breaches: Lasting::default() }
+    }
+
+    /// Waits before the next dial. Returns `true` early if the peer has connected to this node since the last dial
+    /// began: a restarted peer must not count as unreachable for the rest of the back-off.
+    pub async fn pause(&mut self, pause: Duration) -> bool {
+        timeout(pause, self.greetings.changed()).await.is_ok()
     }
 
     pub fn local(&self) -> &LocalNode {
@@ -62,6 +73,7 @@ impl Link {
 
     /// Dials an address that the peer has named, and then the one that the directory gives it now; else says how long to pause.
     pub async fn connect(&mut self, node: NodeId, channel: Channel) -> Result<Greeted, Duration> {
+        self.greetings.mark_unchanged();
         let address = self
             .local
             .view()

@@ -269,6 +269,7 @@ impl Connection {
 
         let Hello { name, peer_address, .. } = hello;
         self.local.note_address(first.sender.node, &peer_address);
+        self.local.note_greeting(first.sender.node);
         let remote = Remote { node: first.sender.node, name, peer_address, address };
         // The other end of it is there as long as this task.
         let _ = self.greetings.send((tokio::task::id(), remote.node));

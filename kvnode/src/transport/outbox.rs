@@ -84,7 +84,7 @@ impl OutboxTask {
                 Err(pause) => {
                     // What waited for a peer that is away says nothing new when it is back.
                     self.drop_queued();
-                    tokio::time::sleep(pause).await;
+                    link.pause(pause).await;
                 }
             }
         }

@@ -220,7 +220,7 @@ impl Peers {
             return Some(Arc::clone(peer));
         }
         peers.retain(|known, _| view.node(*known).is_some());
-        let link = || Link::new(shared.local.clone(), shared.troubles.clone());
+        let link = || Link::new(shared.local.clone(), node, shared.troubles.clone());
         let (outbox, outbox_task) = outbox();
         let (calls, calls_task) = calls();
         let tasks = [
