@@ -130,10 +130,10 @@ fn parse(line: &str) -> Result<Option<BatchOp>, String> {
     let key = line.key_bytes().ok_or("it has neither `key` nor `key_b64`")?;
     kvapi::paths::decode_key64(&encode_key64(&key)).map_err(|error| error.to_string())?;
     let value = line.value_bytes().ok_or("it has neither `value` nor `value_b64`")?;
-    let ttl = match line.expires_at_ms.map(|at_ms| at_ms.saturating_sub(now_ms())) {
+    let ttl = match line.expires_at_ms {
         None => None,
-        Some(0) => return Ok(None),
-        Some(left) => Some(TtlField::Text(Ttl::Millis(left).to_string())),
+        Some(at_ms) if at_ms <= now_ms() => return Ok(None),
+        Some(at_ms) => Some(TtlField::Text(Ttl::Until(at_ms).to_string())),
     };
     let (value_b64, content_type) = (Some(encode_key64(&value)), line.content_type);
     Ok(Some(BatchOp { value_b64, content_type, ttl, ..bulk::op(OpKind::Put, &key) }))
