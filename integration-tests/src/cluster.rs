@@ -190,6 +190,11 @@ impl Cluster {
         self.nodes[index].set_own_arguments(own);
     }
 
+    /// Replaces the extra environment variables of a node, from its next start on.
+    pub fn set_environment(&mut self, index: usize, environment: Vec<(String, String)>) {
+        self.nodes[index].set_environment(environment);
+    }
+
     /// Gives a node other seeds, from its next start on.
     pub fn set_seeds(&mut self, index: usize, seeds: &[String]) {
         let arguments = self.arguments_with(seeds);
@@ -443,7 +448,11 @@ pub fn find_program(name: &str, variable: &str) -> anyhow::Result<PathBuf> {
         .with_context(|| format!("{name} is not built: run `make build`, or name it in {variable}"))
 }
 
-/// The node of the previous feature level, if `make processes` could build it.
+/// Why a test is [skipped](crate::skip) when there is no [`previous_program`].
+pub const NO_PREVIOUS_PROGRAM: &str =
+    "KVNODE_PREVIOUS is not set: set it to the output of scripts/previous";
+
+/// The node of the previous release, if `make processes` could build it.
 pub fn previous_program() -> Option<PathBuf> {
     std::env::var_os("KVNODE_PREVIOUS").filter(|path| !path.is_empty()).map(PathBuf::from)
 }

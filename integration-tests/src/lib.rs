@@ -41,6 +41,7 @@ pub mod set;
 pub mod shim;
 #[cfg(feature = "faults")]
 pub mod sim;
+pub mod skip;
 pub mod wait;
 pub mod watching;
 pub mod wire;

@@ -14,6 +14,7 @@ use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{
     HoldFile, PLAN_DEADLINE, finish, kvctl, kvctl_ok, wait_check, wait_plan,
 };
+use integration_tests::skip::skip;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::plans::{MoveStage, PlanRecord};
@@ -107,15 +108,15 @@ struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// None where this user may not mount one.
+    /// Mounts one. Where this user may not, the test is [skipped](skip) and the result is `None`.
     fn mount(path: &Path) -> anyhow::Result<Option<Self>> {
         let mount = ["-t", "tmpfs", "-o", SMALL_DISK, "tmpfs"];
         let mounted = Command::new("mount").args(mount).arg(path).output()?;
         match mounted.status.success() {
             true => Ok(Some(Self { path: path.to_owned() })),
             false => {
-                println!("skipped: {}", String::from_utf8_lossy(&mounted.stderr).trim());
-                Ok(None)
+                let reason = String::from_utf8_lossy(&mounted.stderr);
+                skip(&format!("cannot mount a small disk: {}", reason.trim())).map(|()| None)
             }
         }
     }
@@ -222,7 +223,9 @@ async fn one_on_a_small_disk(reserve: &str) -> anyhow::Result<Option<(Cluster, S
     let cluster = Cluster::start_unfounded(options).await?;
     cluster.node(2).kill()?;
     cluster.node(2).wipe()?;
-    let Some(disk) = SmallDisk::mount(&cluster.node(2).data_dir)? else { return Ok(None) };
+    let Some(disk) = SmallDisk::mount(&cluster.node(2).data_dir)? else {
+        return cluster.finish().map(|()| None);
+    };
     cluster.node(2).start()?;
     cluster.wait_status(2, "/livez", 200).await?;
     cluster.found().await?;

@@ -1,9 +1,10 @@
 //! What clients see under faults could have come from one copy of the data.
 
 use anyhow::ensure;
-use integration_tests::cluster::{find_program, previous_program};
+use integration_tests::cluster::{NO_PREVIOUS_PROGRAM, find_program, previous_program};
 use integration_tests::linearizability::{RunOptions, run, seed_from_environment};
 use integration_tests::nemesis::Fault;
+use integration_tests::skip::skip;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_keys_stay_linearizable_while_processes_die_and_hang() -> anyhow::Result<()> {
@@ -24,14 +25,13 @@ async fn hot_keys_stay_linearizable_while_three_nodes_join_and_leave() -> anyhow
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_keys_stay_linearizable_while_nodes_go_from_version_to_version() -> anyhow::Result<()> {
-    let Some(previous) = previous_program() else { return Ok(()) };
+    let Some(previous) = previous_program() else { return skip(NO_PREVIOUS_PROGRAM) };
     let kinds = vec![Fault::ChangeVersion, Fault::KillLeader, Fault::PauseLeader, Fault::Transfer];
     let options = RunOptions {
         program: Some(previous),
         faults_min: 4 * kinds.len(),
         kinds,
         unknown_min: 20,
-        is_plain: true,
         ..RunOptions::small(seed_from_environment()?)
     };
     println!("{:#?}", run(&options).await?);

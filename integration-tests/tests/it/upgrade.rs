@@ -1,19 +1,106 @@
-//! From one version to the next, node by node, and back: with the programs of both.
+//! Rolling upgrades from the previous release, and rollbacks to it, with the binaries of both versions.
+//!
+//! The current version may or may not add a feature level. The tests read the level of the previous release from its
+//! binary and check the behaviour that applies.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use integration_tests::cluster::{Cluster, ClusterOptions, find_program, previous_program};
+use bytes::Bytes;
+use integration_tests::cluster::{
+    Cluster, ClusterOptions, NO_PREVIOUS_PROGRAM, find_program, previous_program,
+};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{kvctl_ok, kvctl_through, wait_check};
+use integration_tests::skip::skip;
+use integration_tests::wait::wait_for;
+use kvapi::{GetOptions, PutOptions};
+use kvcore::Level;
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
+use serde::Deserialize;
 
 /// Time for a node to stop in order.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 /// Exit code of a node whose data directory belongs to an upgraded cluster.
 const EXIT_NEWER_LEVEL: i32 = 14;
+const NEWEST: u8 = Level::NEWEST.get();
+/// Large enough for the store to treat a value as large.
+const LARGE_VALUE_BYTES: usize = 64 << 10;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_are_upgraded_one_by_one_under_load_and_may_go_back_until_it_is_finished()
+-> anyhow::Result<()> {
+    let Some(old) = previous_program() else { return skip(NO_PREVIOUS_PROGRAM) };
+    let new = find_program("kvnode", "KVNODE")?;
+    let options = ClusterOptions { program: Some(old.clone()), ..ClusterOptions::default() };
+    let mut cluster = Cluster::start(options).await?;
+    let old_level = newest_level_of(&cluster, 0).await?;
+    let ledger = Arc::new(Ledger::default());
+    let writes = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
+    let mut large = LargeValues::default();
+    large.write(&cluster).await?;
+
+    restart_with(&mut cluster, 0, &new).await?;
+    restart_with(&mut cluster, 1, &new).await?;
+    large.write(&cluster).await?;
+    // The restart flushes the write-ahead log, so the old version has to read files that the new one wrote.
+    restart_with(&mut cluster, 1, &new).await?;
+    restart_with(&mut cluster, 1, &old).await?;
+    if old_level < NEWEST {
+        check_finish_is_rejected(&cluster).await?;
+    }
+
+    restart_with(&mut cluster, 1, &new).await?;
+    restart_with(&mut cluster, 2, &new).await?;
+    wait_check(&cluster, STOP_DEADLINE).await?;
+    if old_level < NEWEST {
+        wait_hint(&cluster, "all nodes are upgraded: `kvctl upgrade finish`").await?;
+        let finished = kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
+        ensure!(finished == format!("feature level {old_level} -> {NEWEST}\n"), "{finished}");
+    }
+    let again = kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
+    ensure!(again == format!("nothing to finish: the feature level is {NEWEST}\n"), "{again}");
+    large.write(&cluster).await?;
+    kvctl_ok(&cluster, &["scrub"]).await?;
+
+    if old_level < NEWEST {
+        check_rollback_is_rejected(&cluster, 2, &old).await?;
+        cluster.node(2).set_program(&new);
+        cluster.restart(2).await?;
+    } else {
+        restart_with(&mut cluster, 2, &old).await?;
+    }
+
+    let longest = writes.stop().await?;
+    println!("{:?}, longest silence of a writer {longest:?}", ledger.totals());
+    wait_check(&cluster, STOP_DEADLINE).await?;
+    ledger.check_everywhere(&cluster).await?;
+    large.check(&cluster).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_of_both_versions_begins_at_the_level_of_the_older() -> anyhow::Result<()> {
+    let Some(old) = previous_program() else { return skip(NO_PREVIOUS_PROGRAM) };
+    let cluster = Cluster::start_unfounded(ClusterOptions::default()).await?;
+    cluster.node(2).terminate(STOP_DEADLINE).await?;
+    cluster.node(2).set_program(&old);
+    cluster.node(2).start()?;
+    cluster.wait_status(2, "/livez", 200).await?;
+    let old_level = newest_level_of(&cluster, 2).await?;
+    cluster.found().await?;
+    cluster.wait_ready().await?;
+    let level = cluster.status(0).await?.feature_level;
+    ensure!(level == old_level, "the cluster has level {level}, the older node {old_level}");
+    if old_level < NEWEST {
+        wait_hint(&cluster, "upgrade n3, then `kvctl upgrade finish`").await?;
+    }
+    cluster.finish()
+}
 
 async fn restart_with(cluster: &mut Cluster, node: usize, program: &Path) -> anyhow::Result<()> {
     cluster.node(node).terminate(STOP_DEADLINE).await?;
@@ -21,71 +108,80 @@ async fn restart_with(cluster: &mut Cluster, node: usize, program: &Path) -> any
     cluster.restart(node).await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_are_upgraded_one_by_one_under_load_and_may_go_back_until_it_is_finished()
--> anyhow::Result<()> {
-    let Some(old) = previous_program() else { return Ok(()) };
-    let new = find_program("kvnode", "KVNODE")?;
-    let options = ClusterOptions { program: Some(old.clone()), ..ClusterOptions::default() };
-    let mut cluster = Cluster::start(options).await?;
-    let ledger = Arc::new(Ledger::default());
-    let writes = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
-
-    restart_with(&mut cluster, 0, &new).await?;
-    restart_with(&mut cluster, 1, &new).await?;
-    restart_with(&mut cluster, 1, &old).await?;
-    // An old node knows of nothing newer, and yet the answer is the same.
-    for (node, named) in [(0, "n2, n3"), (1, "n1")] {
-        let refused = kvctl_through(&[cluster.node(node)], &["upgrade", "finish", "--yes"]).await?;
-        let words = String::from_utf8_lossy(&refused.stderr).into_owned();
-        println!("{words}");
-        ensure!(refused.status.code() == Some(4), "it ended with {}: {words}", refused.status);
-        ensure!(words.contains(named), "{words}");
+/// The newest feature level that a node's binary supports.
+async fn newest_level_of(cluster: &Cluster, node: usize) -> anyhow::Result<u8> {
+    #[derive(Deserialize)]
+    struct Version {
+        feature_levels: Vec<u8>,
     }
-
-    restart_with(&mut cluster, 1, &new).await?;
-    restart_with(&mut cluster, 2, &new).await?;
-    let status = kvctl_ok(&cluster, &["status"]).await?;
-    ensure!(status.contains("all nodes are upgraded: `kvctl upgrade finish`"), "{status}");
-    wait_check(&cluster, STOP_DEADLINE).await?;
-
-    let finished = kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
-    ensure!(finished == "feature level 5 -> 6\n", "{finished}");
-    let again = kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
-    ensure!(again.contains("nothing to finish"), "{again}");
-    kvctl_ok(&cluster, &["scrub"]).await?;
-
-    // There is no way back now, and whoever tries is told so before anything happens to the data.
-    cluster.node(2).terminate(STOP_DEADLINE).await?;
-    cluster.node(2).set_program(&old);
-    cluster.node(2).start()?;
-    let ended = cluster.node(2).ended(STOP_DEADLINE).await?;
-    let log = cluster.node(2).log();
-    let last = log.lines().last().context("it said nothing")?;
-    println!("{last}");
-    ensure!(ended.code() == Some(EXIT_NEWER_LEVEL), "it ended with {ended}: {last}");
-    cluster.node(2).set_program(&new);
-    cluster.restart(2).await?;
-
-    let longest = writes.stop().await?;
-    println!("{:?}, longest silence of a writer {longest:?}", ledger.totals());
-    wait_check(&cluster, STOP_DEADLINE).await?;
-    ledger.check_everywhere(&cluster).await?;
-    cluster.finish()
+    let version: Version = serde_json::from_slice(&cluster.ask(node, "/version").await?)?;
+    version.feature_levels.into_iter().max().context("the node supports no feature level")
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_of_both_versions_begins_at_the_level_of_the_older() -> anyhow::Result<()> {
-    let Some(old) = previous_program() else { return Ok(()) };
-    let cluster = Cluster::start_unfounded(ClusterOptions::default()).await?;
-    cluster.node(2).terminate(STOP_DEADLINE).await?;
-    cluster.node(2).set_program(&old);
-    cluster.node(2).start()?;
-    cluster.wait_status(2, "/livez", 200).await?;
-    cluster.found().await?;
-    cluster.wait_ready().await?;
-    let status = kvctl_through(&[cluster.node(0)], &["status"]).await?;
-    let status = String::from_utf8_lossy(&status.stdout);
-    ensure!(status.contains("upgrade n3, then `kvctl upgrade finish`"), "{status}");
-    cluster.finish()
+/// Checks the hint of `kvctl status` on n1. Only the hint about an election may come first: leaderships move back to a
+/// restarted node after it is ready.
+async fn wait_hint(cluster: &Cluster, hint: &str) -> anyhow::Result<()> {
+    let status = wait_for("a status without an election", STOP_DEADLINE, async || {
+        let output = kvctl_through(&[cluster.node(0)], &["status"]).await;
+        let output = output.map_err(|error| format!("{error:#}"))?;
+        let status = String::from_utf8_lossy(&output.stdout).into_owned();
+        if status.contains("electing a leader") { Err(status) } else { Ok(status) }
+    })
+    .await?;
+    ensure!(status.contains(hint), "{status}");
+    Ok(())
+}
+
+/// With only n1 upgraded, the command fails through both versions, although an old node knows no newer level.
+async fn check_finish_is_rejected(cluster: &Cluster) -> anyhow::Result<()> {
+    for (node, named) in [(0, "n2, n3"), (1, "n1")] {
+        let output = kvctl_through(&[cluster.node(node)], &["upgrade", "finish", "--yes"]).await?;
+        let message = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.code() == Some(4), "it ended with {}: {message}", output.status);
+        ensure!(message.contains(named), "{message}");
+    }
+    Ok(())
+}
+
+/// After the upgrade is finished, the old binary exits before it changes any data. Leaves the node stopped.
+async fn check_rollback_is_rejected(
+    cluster: &Cluster,
+    node: usize,
+    old: &Path,
+) -> anyhow::Result<()> {
+    let node = cluster.node(node);
+    node.terminate(STOP_DEADLINE).await?;
+    node.set_program(old);
+    node.start()?;
+    let ended = node.ended(STOP_DEADLINE).await?;
+    let log = node.log();
+    let last = log.lines().last().context("the log is empty")?;
+    ensure!(ended.code() == Some(EXIT_NEWER_LEVEL), "it ended with {ended}: {last}");
+    Ok(())
+}
+
+/// Large values, which the load does not write.
+#[derive(Default)]
+struct LargeValues(Vec<(String, Bytes)>);
+
+impl LargeValues {
+    async fn write(&mut self, cluster: &Cluster) -> anyhow::Result<()> {
+        let options = PutOptions { once: true, ..PutOptions::default() };
+        for _ in 0..8 {
+            let mut value = vec![0; LARGE_VALUE_BYTES];
+            SmallRng::seed_from_u64(self.0.len() as u64).fill_bytes(&mut value);
+            let (key, value) = (format!("large/{}", self.0.len()), Bytes::from(value));
+            cluster.client().put(key.as_bytes(), value.clone(), &options).await?;
+            self.0.push((key, value));
+        }
+        Ok(())
+    }
+
+    async fn check(&self, cluster: &Cluster) -> anyhow::Result<()> {
+        for (key, value) in &self.0 {
+            let found = cluster.client().get(key.as_bytes(), GetOptions::default()).await?;
+            ensure!(found.into_value().is_some_and(|it| it.bytes == *value), "{key} differs");
+        }
+        Ok(())
+    }
 }
