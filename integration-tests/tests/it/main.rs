@@ -34,6 +34,7 @@ mod logs;
 mod mirrored;
 mod one_zone;
 mod page;
+mod pinned;
 mod power_off;
 mod races;
 mod rate_limits;

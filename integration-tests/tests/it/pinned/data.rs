@@ -1,0 +1,286 @@
+//! The data directories, the backup and the export of the pinned release can still be used.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use futures_util::{StreamExt, TryStreamExt};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
+use integration_tests::plans::{
+    PLAN_DEADLINE, finish, kvctl_ok, newest_plan, wait_check, wait_plan,
+};
+use integration_tests::wire::{Exchange, Reply, Request, Wire};
+use kvapi::batch::decode_base64;
+use kvapi::paths::encode_key64;
+use kvapi::plans::{MoveStage, PlanPhase, PlanRecord};
+use kvapi::{ScanOptions, WatchOptions, Watched};
+use serde::Deserialize;
+use tempfile::TempDir;
+use tokio::time::timeout;
+
+use super::clock::{Clock, now_ms};
+use super::unpack;
+
+/// After this long the fixture's short-lived keys (10 minutes) have expired, but its watch (15 minutes) has not.
+const LATER_MS: u64 = 12 * 60_000;
+/// A key that expires this close to the time of a check may be present or absent.
+const EXPIRY_MARGIN_MS: u64 = 90_000;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_that_the_release_left_in_the_middle_of_a_plan_finishes_it_and_loses_nothing()
+-> anyhow::Result<()> {
+    let (fixture, clock) = (Fixture::unpack()?, Clock::build()?);
+    let expected = &fixture.expected;
+    let mut cluster = fixture.install().await?;
+    start_at(&mut cluster, &clock, expected.killed_at_ms).await?;
+
+    let plan = newest_plan(&cluster).await?;
+    let unfinished = [MoveStage::Pending, MoveStage::Copying];
+    let is_copying = plan.moves.iter().any(|it| unfinished.contains(&it.stage));
+    ensure!(plan.phase == PlanPhase::Moving && is_copying, "{plan:#?}");
+    // The fixture's copy rate is 0.
+    let throttle = ["migrate", "throttle", "--bytes-per-second", "64MiB", "--moves-per-node", "8"];
+    kvctl_ok(&cluster, &throttle).await?;
+    wait_plan(&cluster, "a plan that serves", 0, PLAN_DEADLINE, PlanRecord::is_serving).await?;
+    finish(&cluster, 0).await?;
+    wait_check(&cluster, PLAN_DEADLINE).await?;
+    check_replays(&cluster, expected).await?;
+    check_keys(&cluster, expected, expected.killed_at_ms, Versions::Same).await?;
+    check_events(&cluster, expected, &[]).await?;
+
+    // At the newest feature level, the expiry index that the release wrote removes the short-lived keys.
+    kvctl_ok(&cluster, &["upgrade", "finish", "--yes"]).await?;
+    let later_ms = expected.killed_at_ms + LATER_MS;
+    cluster.nodes().iter().try_for_each(|node| node.kill())?;
+    start_at(&mut cluster, &clock, later_ms).await?;
+    let expired = expected.keys.iter().filter(|key| key.is_expired_at(later_ms));
+    let expired: Vec<&Key> = expired.collect();
+    ensure!(!expired.is_empty(), "the fixture has no short-lived key");
+    check_events(&cluster, expected, &expired).await?;
+    check_keys(&cluster, expected, later_ms, Versions::Same).await?;
+    kvctl_ok(&cluster, &["scrub"]).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_of_the_release_is_verified_and_restored() -> anyhow::Result<()> {
+    let fixture = Fixture::unpack()?;
+    let cluster = Cluster::start(single_node()).await?;
+    kvctl_ok(&cluster, &["backup", "verify", &fixture.path("backup")]).await?;
+    kvctl_ok(&cluster, &["restore", &fixture.path("backup")]).await?;
+    check_keys(&cluster, &fixture.expected, now_ms()?, Versions::Higher).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_of_the_release_is_imported() -> anyhow::Result<()> {
+    let fixture = Fixture::unpack()?;
+    let cluster = Cluster::start(single_node()).await?;
+    kvctl_ok(&cluster, &["import", &fixture.path("export.jsonl")]).await?;
+    check_keys(&cluster, &fixture.expected, now_ms()?, Versions::Any).await?;
+    cluster.finish()
+}
+
+/// The unpacked archive.
+struct Fixture {
+    directory: TempDir,
+    expected: Expected,
+}
+
+/// What `scripts/fixtures` wrote to the cluster.
+#[derive(Deserialize)]
+struct Expected {
+    killed_at_ms: u64,
+    keys: Vec<Key>,
+    replays: Vec<Replay>,
+    /// A resume token from before all `events`.
+    watch_token: String,
+    events: Vec<Event>,
+}
+
+#[derive(Deserialize)]
+struct Key {
+    key_b64: String,
+    value_b64: String,
+    content_type: String,
+    expires_at_ms: Option<u64>,
+    version: u64,
+}
+
+/// An increment that was sent with an idempotency key.
+#[derive(Deserialize)]
+struct Replay {
+    path: String,
+    idempotency_key: String,
+    response: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+struct Event {
+    key: String,
+    event: String,
+}
+
+/// How the versions of keys compare with those in the fixture.
+#[derive(Clone, Copy)]
+enum Versions {
+    Same,
+    Higher,
+    Any,
+}
+
+impl Fixture {
+    fn unpack() -> anyhow::Result<Self> {
+        let directory = unpack()?;
+        let expected = serde_json::from_slice(&fs::read(directory.path().join("expected.json"))?)?;
+        Ok(Self { directory, expected })
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.directory.path().join(name).display().to_string()
+    }
+
+    /// A stopped cluster with the fixture's data directories. Its nodes have new ports, and find each other as seeds.
+    async fn install(&self) -> anyhow::Result<Cluster> {
+        let options = ClusterOptions { nodes: 4, is_secure: false, ..ClusterOptions::default() };
+        let cluster = Cluster::start_unfounded(options).await?;
+        for node in cluster.nodes() {
+            node.kill()?;
+            fs::remove_dir_all(&node.data_dir)?;
+            fs::rename(self.path(&node.name), &node.data_dir)?;
+        }
+        Ok(cluster)
+    }
+}
+
+impl Key {
+    fn bytes(&self) -> anyhow::Result<Vec<u8>> {
+        decode_base64(&self.key_b64).context("a key of the fixture is not base64")
+    }
+
+    fn is_expired_at(&self, unix_ms: u64) -> bool {
+        self.expires_at_ms.is_some_and(|at_ms| at_ms <= unix_ms)
+    }
+
+    fn check(&self, reply: &Reply, versions: Versions) -> anyhow::Result<()> {
+        ensure!(reply.status == 200, "{reply}");
+        ensure!(encode_key64(&reply.body) == self.value_b64, "the value differs");
+        let content_type = reply.header("content-type");
+        ensure!(content_type == Some(&self.content_type), "the content type is {content_type:?}");
+        let expiry = reply.header("kv-expires-at").map(str::parse).transpose()?;
+        ensure!(expiry == self.expires_at_ms, "it expires at {expiry:?}");
+        let version = reply.version().context("no version")?;
+        let is_right = match versions {
+            Versions::Same => version == self.version,
+            Versions::Higher => version > self.version,
+            Versions::Any => true,
+        };
+        ensure!(is_right, "the version is {version} and was {}", self.version);
+        Ok(())
+    }
+}
+
+fn single_node() -> ClusterOptions {
+    ClusterOptions { nodes: 1, partitions: 4, ..ClusterOptions::default() }
+}
+
+/// Starts all nodes with their clocks set to a time.
+async fn start_at(cluster: &mut Cluster, clock: &Clock, unix_ms: u64) -> anyhow::Result<()> {
+    let environment = clock.environment(unix_ms)?;
+    for node in 0..cluster.nodes().len() {
+        cluster.set_environment(node, environment.clone());
+        cluster.node(node).start()?;
+    }
+    cluster.wait_ready().await?;
+    // A node is ready before every partition has a leader again.
+    cluster.client().scan_page(&ScanOptions::default()).await?;
+    Ok(())
+}
+
+async fn send(wire: &mut Wire, request: &Request) -> anyhow::Result<Reply> {
+    match wire.exchange(request, Duration::from_secs(10)).await {
+        Exchange::Answered(reply) => Ok(reply),
+        Exchange::NotSent(why) | Exchange::Lost(why) => bail!("{}: {why}", request.path),
+    }
+}
+
+/// Reads every key, and lists the cluster to show that it has no others, such as deleted ones.
+async fn check_keys(
+    cluster: &Cluster,
+    expected: &Expected,
+    unix_ms: u64,
+    versions: Versions,
+) -> anyhow::Result<()> {
+    let scan = cluster.client().scan(ScanOptions::default());
+    let mut listed: BTreeMap<Vec<u8>, _> =
+        scan.map_ok(|it| (it.key.to_vec(), it.value)).try_collect().await?;
+    let mut wire = Wire::new(cluster.node(0).client_address());
+    for key in &expected.keys {
+        let bytes = key.bytes()?;
+        let name = bytes.escape_ascii();
+        let listed_value = listed.remove(&bytes).flatten().map(|value| encode_key64(&value));
+        if key.expires_at_ms.is_some_and(|at_ms| at_ms.abs_diff(unix_ms) < EXPIRY_MARGIN_MS) {
+            continue;
+        }
+        let reply = send(&mut wire, &Request::get(format!("/v1/kv64/{}", key.key_b64))).await?;
+        if key.is_expired_at(unix_ms) {
+            ensure!(reply.status == 404 && listed_value.is_none(), "{name} has not expired");
+        } else {
+            key.check(&reply, versions).with_context(|| format!("key {name}"))?;
+            ensure!(listed_value.as_ref() == Some(&key.value_b64), "{name} is listed wrongly");
+        }
+    }
+    let others: Vec<_> = listed.keys().map(|key| key.escape_ascii().to_string()).collect();
+    ensure!(others.is_empty(), "unexpected keys: {others:?}");
+    Ok(())
+}
+
+/// Retries the writes that had idempotency keys. None may be applied again.
+async fn check_replays(cluster: &Cluster, expected: &Expected) -> anyhow::Result<()> {
+    let mut wire = Wire::new(cluster.node(0).client_address());
+    for Replay { path, idempotency_key, response } in &expected.replays {
+        let request = Request::new("POST", path).header("idempotency-key", idempotency_key);
+        let reply = send(&mut wire, &request).await?;
+        let is_replay = reply.header("kv-idempotent-replay") == Some("true");
+        ensure!(is_replay && reply.body == response.as_bytes(), "{path} is no replay: {reply}");
+    }
+    Ok(())
+}
+
+/// Resumes the release's watch, which must report the fixture's events and then the expiry of these keys.
+async fn check_events(
+    cluster: &Cluster,
+    expected: &Expected,
+    expired: &[&Key],
+) -> anyhow::Result<()> {
+    let mut wanted = expected.events.clone();
+    for key in expired {
+        wanted.push(Event { key: String::from_utf8(key.bytes()?)?, event: "expire".to_owned() });
+    }
+    let from = Some(expected.watch_token.clone());
+    let options = WatchOptions { prefix: "watched/".into(), from, ..WatchOptions::default() };
+    let mut watch = Box::pin(cluster.client().watch(options));
+    let mut seen = Vec::new();
+    let receive = async {
+        while seen.len() < wanted.len() {
+            let (key, event) = match watch.next().await.context("the watch ended")?? {
+                Watched::Put { key, .. } => (key, "put"),
+                Watched::Removed { key, has_expired: false, .. } => (key, "delete"),
+                Watched::Removed { key, has_expired: true, .. } => (key, "expire"),
+                Watched::Token(_) => continue,
+                other => bail!("the watch reported {other:?}"),
+            };
+            seen.push(Event { key: String::from_utf8(key.to_vec())?, event: event.to_owned() });
+        }
+        Ok(())
+    };
+    let received = timeout(READY_DEADLINE, receive).await;
+    received.with_context(|| format!("{} of {} events: {seen:?}", seen.len(), wanted.len()))??;
+    // Events are ordered for each key only, and this sort is stable.
+    for events in [&mut seen, &mut wanted] {
+        events.sort_by(|one, other| one.key.cmp(&other.key));
+    }
+    ensure!(seen == wanted, "the watch reported {seen:?} instead of {wanted:?}");
+    Ok(())
+}
