@@ -6,7 +6,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use http::{HeaderMap, HeaderValue, Method, Request, Uri, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Uri, header};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
@@ -26,6 +26,19 @@ pub struct Link {
     sender: SendRequest<Full<Bytes>>,
     driver: Option<Pin<Box<Driver>>>,
     headers: HeaderMap,
+}
+
+/// A request, without the headers that the link adds.
+#[derive(Clone, Debug)]
+pub struct Call {
+    /// HTTP method.
+    pub method: Method,
+    /// Path and query.
+    pub uri: Uri,
+    /// An additional header.
+    pub header: Option<(HeaderName, HeaderValue)>,
+    /// The request body.
+    pub body: Bytes,
 }
 
 /// What came back.
@@ -120,17 +133,18 @@ impl Link {
     /// Sends a request and reads the answer to the end. After an error the link is of no more use.
     pub async fn exchange(
         &mut self,
-        method: Method,
-        uri: Uri,
-        body: Bytes,
+        call: Call,
         started: Instant,
         watchdog: &mut Watchdog,
     ) -> Result<Reply, LinkError> {
         let Self { sender, driver, headers } = self;
-        let mut request = Request::new(Full::new(body));
-        *request.method_mut() = method;
-        *request.uri_mut() = uri;
+        let mut request = Request::new(Full::new(call.body));
+        *request.method_mut() = call.method;
+        *request.uri_mut() = call.uri;
         *request.headers_mut() = headers.clone();
+        if let Some((name, value)) = call.header {
+            request.headers_mut().insert(name, value);
+        }
         let exchange = async move {
             sender.ready().await.map_err(|_| LinkError::NotSent)?;
             let sent = sender.try_send_request(request).await;

@@ -4,12 +4,14 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use http::{Method, Uri};
+use bytes::Bytes;
+use http::{HeaderValue, Method, Uri, header};
+use kvapi::headers::IDEMPOTENCY_KEY;
 use kvapi::{Outcome, Problem, RouteTable, Security};
 use placement::PartitionId;
 use tokio::time::Instant;
 
-use super::link::{Link, LinkError, Reply, Watchdog};
+use super::link::{Call, Link, LinkError, Reply, Watchdog};
 use super::plan::{Kind, Operation, Plan};
 use super::routing::Routes;
 use super::tally::End;
@@ -41,12 +43,26 @@ pub struct Target {
     pub read_query: &'static str,
 }
 
+/// The request that a write is sent as.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Write {
+    /// A plain put.
+    Put,
+    /// A put with `If-Match: *`.
+    IfMatch,
+    /// A put whose `Idempotency-Key` is the index of the operation.
+    Idempotent,
+    /// An `incr`.
+    Increment,
+}
+
 /// One client.
 pub struct RingkvClient {
     target: Arc<Target>,
     plan: Arc<Plan>,
     /// Its number, which spreads clients over addresses.
     number: usize,
+    write: Write,
     links: Vec<Option<Link>>,
     table: Option<(u64, Arc<RouteTable>)>,
     watchdog: Watchdog,
@@ -58,7 +74,56 @@ impl RingkvClient {
     pub fn new(target: Arc<Target>, plan: Arc<Plan>, number: usize) -> Self {
         let watchdog = Watchdog::new(target.timeout);
         let key = Vec::with_capacity(64);
-        Self { target, plan, number, links: Vec::new(), table: None, watchdog, key }
+        let write = Write::Put;
+        Self { target, plan, number, write, links: Vec::new(), table: None, watchdog, key }
+    }
+
+    /// Sends all writes as this kind of request.
+    #[must_use]
+    pub fn with_write(self, write: Write) -> Self {
+        Self { write, ..self }
+    }
+
+    /// Performs an operation. Returns the last response and the number of redirects.
+    pub async fn request(
+        &mut self,
+        index: u64,
+        operation: Operation,
+    ) -> (Result<Reply, LinkError>, u64) {
+        let target = Arc::clone(&self.target);
+        match &target.route {
+            Route::Any(addresses) => {
+                let place = self.number % addresses.len();
+                let reply = self.send(place, &addresses[place], false, index, operation).await;
+                if matches!(reply, Err(LinkError::NotSent)) {
+                    self.number += 1;
+                }
+                (reply, 0)
+            }
+            Route::Ring(routes) => {
+                self.plan.write_key(operation.key, &mut self.key);
+                let deadline = Instant::now() + target.timeout;
+                let mut redirects = 0;
+                loop {
+                    // While a leader changes, a newer ring may come.
+                    let table = self.table(routes);
+                    let partition = table.ring().partition_of(&self.key);
+                    let (reply, followed) =
+                        self.follow_leader(&table, partition, index, operation).await;
+                    redirects += followed;
+                    if let Ok(Reply { epoch: Some(epoch), .. }) = reply
+                        && epoch > table.epoch().get()
+                    {
+                        routes.is_outdated.store(true, Ordering::Relaxed);
+                    }
+                    let is_led_elsewhere = matches!(&reply, Ok(reply) if reply.status == 421);
+                    if !is_led_elsewhere || Instant::now() + COOL_DOWN >= deadline {
+                        return (reply, redirects);
+                    }
+                    tokio::time::sleep(COOL_DOWN).await;
+                }
+            }
+        }
     }
 
     /// Sends to the leader, and on to the leader that a refusal names, a few times. Another owner is
@@ -124,17 +189,8 @@ impl RingkvClient {
         index: u64,
         operation: Operation,
     ) -> Result<Reply, LinkError> {
-        let Self { target, plan, .. } = self;
-        let path = plan.path(operation.key);
-        let (method, path, body) = match operation.kind {
-            Kind::Get if target.read_query.is_empty() => (Method::GET, path, Default::default()),
-            Kind::Get => {
-                let path = [path.as_ref(), target.read_query.as_bytes()].concat().into();
-                (Method::GET, path, Default::default())
-            }
-            Kind::Put => (Method::PUT, path, plan.value(index)),
-        };
-        let uri = Uri::from_maybe_shared(path).map_err(|_| LinkError::NotSent)?;
+        let call = self.call(index, operation)?;
+        let target = &self.target;
         if self.links.len() <= place {
             self.links.resize_with(place + 1, || None);
         }
@@ -152,8 +208,7 @@ impl RingkvClient {
                     }
                 }
             };
-            let (method, uri, body) = (method.clone(), uri.clone(), body.clone());
-            reply = link.exchange(method, uri, body, started, &mut self.watchdog).await;
+            reply = link.exchange(call.clone(), started, &mut self.watchdog).await;
             match &reply {
                 Ok(_) => self.links[place] = Some(link),
                 Err(LinkError::NotSent) => continue,
@@ -162,6 +217,27 @@ impl RingkvClient {
             break;
         }
         reply
+    }
+
+    fn call(&self, index: u64, operation: Operation) -> Result<Call, LinkError> {
+        let Self { target, plan, .. } = self;
+        let path = plan.path(operation.key);
+        let with_query = |query: &str| Bytes::from([path.as_ref(), query.as_bytes()].concat());
+        let (method, path, header) = match (operation.kind, self.write) {
+            (Kind::Get, _) if target.read_query.is_empty() => (Method::GET, path, None),
+            (Kind::Get, _) => (Method::GET, with_query(target.read_query), None),
+            (Kind::Put, Write::Put) => (Method::PUT, path, None),
+            (Kind::Put, Write::IfMatch) => {
+                (Method::PUT, path, Some((header::IF_MATCH, HeaderValue::from_static("*"))))
+            }
+            (Kind::Put, Write::Idempotent) => {
+                (Method::PUT, path, Some((IDEMPOTENCY_KEY, HeaderValue::from(index))))
+            }
+            (Kind::Put, Write::Increment) => (Method::POST, with_query("?op=incr"), None),
+        };
+        let body = if method == Method::PUT { plan.value(index) } else { Bytes::new() };
+        let uri = Uri::from_maybe_shared(path).map_err(|_| LinkError::NotSent)?;
+        Ok(Call { method, uri, header, body })
     }
 
     fn table(&mut self, routes: &Routes) -> Arc<RouteTable> {
@@ -183,43 +259,8 @@ impl RingkvClient {
 
 impl Client for RingkvClient {
     async fn perform(&mut self, index: u64, operation: Operation) -> (End, u64) {
-        let target = Arc::clone(&self.target);
-        match &target.route {
-            Route::Any(addresses) => {
-                let place = self.number % addresses.len();
-                let reply = self.send(place, &addresses[place], false, index, operation).await;
-                if matches!(reply, Err(LinkError::NotSent)) {
-                    self.number += 1;
-                }
-                (end_of(operation.kind, &reply), 0)
-            }
-            Route::Ring(routes) => {
-                self.plan.write_key(operation.key, &mut self.key);
-                let deadline = Instant::now() + target.timeout;
-                let mut redirects = 0;
-                loop {
-                    // While a leader changes, a newer ring may come.
-                    let table = self.table(routes);
-                    let partition = table.ring().partition_of(&self.key);
-                    let (reply, followed) =
-                        self.follow_leader(&table, partition, index, operation).await;
-                    redirects += followed;
-                    if let Ok(Reply { epoch: Some(epoch), .. }) = reply
-                        && epoch > table.epoch().get()
-                    {
-                        routes.is_outdated.store(true, Ordering::Relaxed);
-                    }
-                    let is_led_elsewhere = matches!(&reply, Ok(reply) if reply.status == 421);
-                    if !is_led_elsewhere {
-                        return (end_of(operation.kind, &reply), redirects);
-                    }
-                    if Instant::now() + COOL_DOWN >= deadline {
-                        return (End::Redirects, redirects);
-                    }
-                    tokio::time::sleep(COOL_DOWN).await;
-                }
-            }
-        }
+        let (reply, redirects) = self.request(index, operation).await;
+        (end_of(operation.kind, &reply), redirects)
     }
 }
 
@@ -237,7 +278,8 @@ fn leader_of(table: &RouteTable, refusal: &[u8]) -> Option<usize> {
         .or_else(|| table.node_by_address(&leader.client_address))
 }
 
-fn end_of(kind: Kind, reply: &Result<Reply, LinkError>) -> End {
+/// How an operation with this response is counted.
+pub fn end_of(kind: Kind, reply: &Result<Reply, LinkError>) -> End {
     match reply {
         Err(LinkError::NotSent) => End::Connect,
         Err(LinkError::Broken) => End::Broken,
@@ -246,6 +288,7 @@ fn end_of(kind: Kind, reply: &Result<Reply, LinkError>) -> End {
             (200..=299, _) => End::Done,
             (404, Kind::Get) => End::Miss,
             (429 | 503, _) if is_not_applied(&reply.refusal) => End::Retryable(reply.status),
+            (421, _) => End::Redirects,
             (504, _) => End::Unknown,
             (status, _) => End::Status(status),
         },
