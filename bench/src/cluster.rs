@@ -1,9 +1,9 @@
 //! The systems as local processes, each with its data on the same disk. A cluster ends when it is dropped,
 //! and its data goes with it.
 
+mod kvrocks;
+
 use std::fs::{self, File};
-use std::io::{Read, Write};
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use serde_json::Value;
 
 use crate::etcd::{self, EtcdClient};
 use crate::folder::Folder;
+use crate::http::get;
 use crate::machine::Usage;
 use crate::redis::{self, RedisClient};
 use crate::session::{Load, SentTo};
@@ -44,10 +45,12 @@ pub enum System {
     Etcd,
     /// Three masters without replicas.
     Redis,
+    /// One server; only in the part `large`.
+    Kvrocks,
 }
 
 impl System {
-    /// All of them, ringkv first.
+    /// The systems of the comparison, ringkv first.
     pub const ALL: [Self; 3] = [Self::Ringkv, Self::Etcd, Self::Redis];
 
     /// Its name.
@@ -56,17 +59,19 @@ impl System {
             Self::Ringkv => "ringkv",
             Self::Etcd => "etcd",
             Self::Redis => "Redis Cluster",
+            Self::Kvrocks => "Kvrocks",
         }
     }
 
     /// The version of what is installed, or why there is none.
     pub fn version(self, programs: &Path) -> Result<String, &'static str> {
         let (program, word, missing) = match self {
-            Self::Ringkv => (programs.join("kvnode"), 1, "kvnode is not beside this program"),
+            Self::Ringkv => (programs.join("kvnode"), 1, "kvnode was not found; see --binaries"),
             Self::Etcd => ("etcd".into(), 2, "etcd is not installed (Debian: etcd-server)"),
             Self::Redis => {
                 ("redis-server".into(), 2, "redis-server is not installed (Debian: redis-server)")
             }
+            Self::Kvrocks => ("kvrocks".into(), 2, "kvrocks is not in PATH (conda-forge: kvrocks)"),
         };
         let output = Command::new(program).arg("--version").output().map_err(|_| missing)?;
         let text = String::from_utf8_lossy(&output.stdout);
@@ -84,6 +89,8 @@ pub struct Place {
     pub folder: PathBuf,
     /// First port; a cluster uses a hundred.
     pub port: u16,
+    /// Additional environment variables of ringkv's nodes.
+    pub environment: Vec<(&'static str, PathBuf)>,
 }
 
 /// A running cluster.
@@ -137,21 +144,30 @@ impl Cluster {
             System::Ringkv => Self::ringkv(place, &[]),
             System::Etcd => Self::etcd(place),
             System::Redis => Self::redis(place),
+            System::Kvrocks => Self::kvrocks(place, &[]),
         }
     }
 
     /// Three nodes, with these arguments for `kvctl dev up`.
     pub fn ringkv(place: &Place, arguments: &[&str]) -> Result<Self> {
-        let folder = Folder::create(place.folder.join("ringkv"))?;
+        Self::ringkv_in(Folder::create(place.folder.join("ringkv"))?, place, arguments)
+    }
+
+    /// As [`Cluster::ringkv`], in a directory that the caller has prepared.
+    pub fn ringkv_in(folder: Folder, place: &Place, arguments: &[&str]) -> Result<Self> {
         let (processes, addresses) = start_ringkv(place, folder.path(), arguments)?;
         let access = reach_ringkv(&addresses)?;
         let place = place.clone();
         Ok(Self { system: System::Ringkv, processes, addresses, access, place, folder })
     }
 
-    /// Starts ringkv's nodes again, with these arguments for `kvctl dev up`; the data stays.
+    /// Restarts ringkv or Kvrocks with these arguments for `kvctl dev up` or `kvrocks`. The data stays.
     pub fn restart(&mut self, arguments: &[&str]) -> Result<()> {
         self.processes = Processes::default();
+        if self.system == System::Kvrocks {
+            self.processes = kvrocks::start(&self.place, self.folder.path(), arguments)?;
+            return Ok(());
+        }
         (self.processes, self.addresses) =
             start_ringkv(&self.place, self.folder.path(), arguments)?;
         self.access = reach_ringkv(&self.addresses)?;
@@ -270,6 +286,19 @@ impl Cluster {
         Usage::of(self.processes.servers.iter().copied())
     }
 
+    /// The servers' client addresses, as `host:port`.
+    pub fn addresses(&self) -> &[String] {
+        &self.addresses
+    }
+
+    /// How the load generator reaches the cluster, if it is ringkv.
+    pub fn ringkv_target(&self) -> Option<&Target> {
+        match &self.access {
+            Access::Ringkv(target, _) => Some(target),
+            Access::Etcd | Access::Redis(_) => None,
+        }
+    }
+
     /// The servers' processes.
     pub fn servers(&self) -> &[u32] {
         &self.processes.servers
@@ -283,7 +312,7 @@ impl Cluster {
                 "etcd_disk_wal_fsync_duration_seconds_count",
                 "etcd_disk_backend_commit_duration_seconds_count",
             ],
-            System::Redis => return None,
+            System::Redis | System::Kvrocks => return None,
         };
         let of =
             |address: &String| names.iter().map(|name| metric(address, name)).sum::<Option<f64>>();
@@ -354,6 +383,7 @@ fn try_start_ringkv(
         .args(["--output", "json", "dev", "up", "--port", &place.port.to_string(), "--dir"])
         .arg(folder)
         .args(arguments)
+        .envs(place.environment.iter().cloned())
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(File::create(&log)?);
@@ -404,18 +434,4 @@ fn metric(address: &str, name: &str) -> Option<f64> {
     let text = get(address, "/metrics").ok()?;
     let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok();
     text.lines().find_map(value)
-}
-
-/// The body of an answer. HTTP/1.0 ends it with the connection.
-fn get(address: &str, path: &str) -> Result<String> {
-    let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
-    write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer)?;
-    let (head, body) = answer.split_once("\r\n\r\n").context("an answer without a head")?;
-    if !head.contains(" 200 ") {
-        bail!("{address}{path}: {}", head.lines().next().unwrap_or_default());
-    }
-    Ok(body.to_owned())
 }

@@ -2,30 +2,51 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 /// A folder that is removed with everything in it.
 #[derive(Debug)]
-pub struct Folder(PathBuf);
+pub struct Folder {
+    path: PathBuf,
+    mounts: Vec<PathBuf>,
+}
 
 impl Folder {
     /// Makes a folder that is not there yet.
     pub fn create(path: PathBuf) -> Result<Self> {
         fs::create_dir(&path).with_context(|| format!("cannot make {}", path.display()))?;
-        Ok(Self(path))
+        Ok(Self { path, mounts: Vec::new() })
     }
 
     /// Where it is.
     pub fn path(&self) -> &Path {
-        &self.0
+        &self.path
+    }
+
+    /// Mounts a tmpfs of this size on a new subdirectory, and returns the mount point.
+    pub fn mount(&mut self, subdirectory: &str, bytes: u64) -> Result<PathBuf> {
+        let point = self.path.join(subdirectory);
+        fs::create_dir_all(&point)?;
+        let mut mount = Command::new("mount");
+        mount.args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"]).arg(&point);
+        let output = mount.output().context("cannot run mount")?;
+        let error = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "cannot mount a tmpfs (run as root): {}", error.trim());
+        self.mounts.push(point.clone());
+        Ok(point)
     }
 }
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        if let Err(error) = fs::remove_dir_all(&self.0) {
-            eprintln!("bench: cannot remove {}: {error}", self.0.display());
+        for point in &self.mounts {
+            // If this fails, the removal below reports the directory.
+            let _ = Command::new("umount").arg("-l").arg(point).output();
+        }
+        if let Err(error) = fs::remove_dir_all(&self.path) {
+            eprintln!("bench: cannot remove {}: {error}", self.path.display());
         }
     }
 }

@@ -80,6 +80,10 @@ pub struct Usage {
     pub processor: Duration,
     /// Bytes that they have caused to be written to disk.
     pub written_bytes: u64,
+    /// Bytes passed to `write` calls (`wchar`). Bytes passed to `send` are not included.
+    pub write_call_bytes: u64,
+    /// Bytes returned by `read` calls (`rchar`), from the disk or from the page cache.
+    pub read_call_bytes: u64,
     /// Memory that they hold.
     pub resident_bytes: u64,
 }
@@ -94,8 +98,10 @@ impl Usage {
                 continue;
             };
             sum.processor += processor_time(&stat).unwrap_or_default();
-            let written = value_of(&io, "write_bytes:").and_then(|bytes| bytes.parse().ok());
-            sum.written_bytes += written.unwrap_or(0);
+            let bytes = |name| value_of(&io, name).and_then(|it| it.parse().ok()).unwrap_or(0);
+            sum.written_bytes += bytes("write_bytes:");
+            sum.write_call_bytes += bytes("wchar:");
+            sum.read_call_bytes += bytes("rchar:");
             sum.resident_bytes += value_of(&status, "VmRSS:").map_or(0, kibibytes) << 10;
         }
         sum

@@ -1,14 +1,16 @@
 //! `make bench`: measures ringkv, beside etcd and Redis Cluster where they are installed, and writes a page
 //! with charts.
 //!
-//! Nothing here says how fast something must be. Reading order: [`results`], [`session`], the parts in
-//! [`compare`], [`sweep`] and [`changes`], then [`page`].
+//! No result makes a run fail, not even a missed bar. Reading order: [`results`], [`session`], the parts in
+//! [`compare`], [`sweep`], [`changes`] and [`large`], then [`page`].
 
 mod changes;
 mod cluster;
 mod compare;
 mod etcd;
 mod folder;
+mod http;
+mod large;
 mod machine;
 mod page;
 mod redis;
@@ -30,18 +32,33 @@ use kvctl::interrupts::Interrupts;
 use crate::cluster::{Place, System};
 use crate::folder::Folder;
 use crate::machine::{Machine, SyncTime};
-use crate::results::{Effort, Part, Results};
+use crate::results::{Case, Effort, Part, Results};
 use crate::session::Session;
 
 /// Measure ringkv, beside etcd and Redis Cluster where they are installed, and write a page with charts.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Parts to run [default: all].
+    /// Parts to run [default: all but large].
     #[arg(value_enum)]
     parts: Vec<Part>,
     /// Measure less: a few minutes instead of half an hour.
     #[arg(long)]
     quick: bool,
+    /// Cases of the part `large` to run, separated by commas [default: all].
+    #[arg(
+        long = "case",
+        value_enum,
+        value_delimiter = ',',
+        value_name = "CASE",
+        requires = "parts"
+    )]
+    cases: Vec<Case>,
+    /// Each node's compaction rate limit in the case `overwrite`.
+    #[arg(long, default_value = "8MiB", value_name = "SIZE")]
+    compaction_bytes_per_second: String,
+    /// Directory with the kvnode and kvctl to measure [default: the directory of this binary].
+    #[arg(long, value_name = "DIR")]
+    binaries: Option<PathBuf>,
     /// File for the page; the figures go beside it, as JSON.
     #[arg(long, default_value = "bench.html", value_name = "FILE")]
     output: PathBuf,
@@ -90,10 +107,15 @@ fn show(results: &Results, output: &Path) -> Result<()> {
 }
 
 fn measure(args: &Args) -> Result<Session> {
-    let programs = std::env::current_exe()?;
-    let programs = programs.parent().context("this program lies in no folder")?.to_owned();
+    let own = std::env::current_exe()?;
+    let programs = args.binaries.as_deref().or(own.parent()).context("pass --binaries")?.to_owned();
     let folder = Folder::create(args.dir.join(format!("ringkv-bench.{}", std::process::id())))?;
-    let place = Place { programs, folder: folder.path().to_owned(), port: args.port };
+    let place = Place {
+        programs,
+        folder: folder.path().to_owned(),
+        port: args.port,
+        environment: Vec::new(),
+    };
     let is_ended = end_on_interrupt()?;
     let mut results = Results {
         began: now()?,
@@ -107,8 +129,14 @@ fn measure(args: &Args) -> Result<Session> {
         samples: Vec::new(),
         redis_syncs: None,
         changes: Vec::new(),
+        figures: Vec::new(),
     };
-    for system in System::ALL {
+    let chosen = match args.parts.is_empty() {
+        true => Part::value_variants().iter().copied().filter(|it| *it != Part::Large).collect(),
+        false => args.parts.clone(),
+    };
+    let kvrocks = chosen.contains(&Part::Large).then_some(System::Kvrocks);
+    for system in System::ALL.into_iter().chain(kvrocks) {
         match system.version(&place.programs) {
             Ok(version) => results.systems.push((system, version)),
             Err(reason) => {
@@ -118,11 +146,7 @@ fn measure(args: &Args) -> Result<Session> {
         }
     }
     let mut session = Session { place, results, is_ended, idle_share: 0.0 };
-    let chosen = match args.parts.is_empty() {
-        true => Part::value_variants(),
-        false => &args.parts,
-    };
-    let compared = |session: &mut Session| compare::run(session, chosen);
+    let compared = |session: &mut Session| compare::run(session, &chosen);
     run_part(&mut session, "comparison", compared);
     for part in chosen {
         match part {
@@ -132,10 +156,22 @@ fn measure(args: &Args) -> Result<Session> {
             Part::Partitions => run_part(&mut session, "numbers of partitions", sweep::partitions),
             Part::Cache => run_part(&mut session, "sizes of the cache", sweep::caches),
             Part::Changes => run_part(&mut session, "changes of the cluster", changes::run),
+            Part::Large => run_large(&mut session, args),
         }
     }
     session.results.sync_times.push(SyncTime::measure(folder.path())?);
     Ok(session)
+}
+
+/// Runs each case as a part of its own, so that a failed case does not stop the others.
+fn run_large(session: &mut Session, args: &Args) {
+    let options = large::Options {
+        sizes: if args.quick { large::Sizes::QUICK } else { large::Sizes::FULL },
+        compaction_limit: args.compaction_bytes_per_second.clone(),
+    };
+    for &case in if args.cases.is_empty() { Case::value_variants() } else { &args.cases } {
+        run_part(session, case.title(), |session| large::run(session, case, &options));
+    }
 }
 
 /// Runs a part. If it fails, or the user wants the run to end, the page shows what there is.

@@ -1,6 +1,7 @@
 //! The page: what the results mean, for somebody who sees them for the first time.
 
 mod changes;
+mod large;
 mod sweeps;
 
 use std::cmp::Ordering;
@@ -14,6 +15,7 @@ use serde_json::json;
 use crate::cluster::System;
 use crate::results::{Part, Results, Sample, Spread};
 use changes::changes;
+use large::large;
 use sweeps::{caches, clients, partitions, value_sizes};
 
 /// Other programs that take more of the processors than this are worth a warning. Systems that wait for
@@ -24,7 +26,7 @@ const OTHERS_SHARE_MAX: f64 = 0.1;
 pub fn page(results: &Results) -> String {
     let parts = [small_values(results), ycsb(results), compared(results)];
     let sweeps = [value_sizes(results), clients(results), partitions(results), caches(results)];
-    let rest = [changes(results), Some(method(results))];
+    let rest = [changes(results), large(results), Some(method(results))];
     let studies: Vec<Study> = parts.into_iter().chain(sweeps).chain(rest).flatten().collect();
     let machine = &results.machine;
     let lead = format!(
@@ -96,7 +98,7 @@ fn compared(results: &Results) -> Option<Study> {
     for it in idle {
         let (copies, durable) = match it.system {
             System::Ringkv | System::Etcd => (3, "on two of three nodes"),
-            System::Redis => (1, "on its only node"),
+            System::Redis | System::Kvrocks => (1, "on its only node"),
         };
         let version = results.systems.iter().find(|(system, _)| *system == it.system);
         sheet.row([
@@ -156,7 +158,7 @@ fn colour_of(system: System) -> usize {
     match system {
         System::Ringkv => 0,
         System::Etcd => 1,
-        System::Redis => 7,
+        System::Redis | System::Kvrocks => 7,
     }
 }
 
@@ -367,7 +369,7 @@ pub fn summary(results: &Results) -> String {
             change.name
         ));
     }
-    text
+    text + &large::summary(results)
 }
 
 #[cfg(test)]

@@ -1,8 +1,10 @@
 //! A client of Redis Cluster that sends each command to the master of its key's slot.
 
+use std::io::{Read, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::{Result, ensure};
 use kvctl::bench::link::Watchdog;
 use kvctl::bench::plan::{Kind, Operation, Plan};
 use kvctl::bench::tally::End;
@@ -13,6 +15,8 @@ use tokio::time::Instant;
 
 /// Slots of a cluster.
 const SLOTS: usize = 16384;
+/// Timeout of [`execute`]. A bulk write may have to wait for a write stall to end.
+const EXECUTE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The masters of a cluster, each with an equal share of the slots, in order.
 #[derive(Debug)]
@@ -77,6 +81,22 @@ impl Client for RedisClient {
             }
         }
     }
+}
+
+/// Sends one command on a new blocking connection, and fails unless the command succeeds.
+pub fn execute(address: &str, words: &[&[u8]]) -> Result<()> {
+    let mut buffer = Vec::new();
+    write_command(words, &mut buffer);
+    // The server then closes the connection, so a reply of any type ends without being parsed.
+    write_command(&[b"QUIT"], &mut buffer);
+    let mut stream = std::net::TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(EXECUTE_TIMEOUT))?;
+    stream.write_all(&buffer)?;
+    buffer.clear();
+    stream.read_to_end(&mut buffer)?;
+    let is_success = buffer.first().is_some_and(|kind| *kind != b'-');
+    ensure!(is_success, "{address} replied {:?}", String::from_utf8_lossy(&buffer));
+    Ok(())
 }
 
 /// Sends the command in a buffer and reads the reply into it.

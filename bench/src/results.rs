@@ -29,6 +29,69 @@ pub enum Part {
     Cache,
     /// ringkv while a node joins, drains, or is killed.
     Changes,
+    /// ringkv and Kvrocks with more data than memory. Runs only if named; see --case.
+    Large,
+}
+
+/// A case of the part `large`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Case {
+    /// Writes that must read cold keys, with 1 ms added to each disk read.
+    SlowReads,
+    /// Gets at ten times the keys, with the same cache.
+    Gets,
+    /// Listings after many keys were deleted or have expired.
+    Listing,
+    /// Deleting all keys on a full disk. Needs root.
+    FullDisk,
+    /// Bytes written to disk for new 16 KiB values.
+    Written,
+    /// Overwriting faster than a rate-limited compaction can follow.
+    Overwrite,
+}
+
+impl Case {
+    /// Its heading.
+    pub fn title(self) -> &'static str {
+        match self {
+            Self::SlowReads => "Writes to cold keys with 1 ms disk reads",
+            Self::Gets => "Gets at ten times the keys",
+            Self::Listing => "Listings after mass deletion and expiry",
+            Self::FullDisk => "A full disk, everything deleted",
+            Self::Written => "Bytes written for new 16 KiB values",
+            Self::Overwrite => "Overwriting faster than compaction",
+        }
+    }
+}
+
+/// One result of the part `large`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Figure {
+    /// The case that it belongs to.
+    pub case: Case,
+    /// What was measured.
+    pub name: String,
+    /// The result, with its unit.
+    pub value: String,
+    /// The bar that it is held to. Figures that only give context have none.
+    pub bar: Option<Bar>,
+}
+
+/// A target for a figure.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Bar {
+    /// The target in words.
+    pub text: String,
+    /// Whether the figure meets it.
+    pub is_met: bool,
+}
+
+impl Bar {
+    /// `met` or `MISSED`.
+    pub fn verdict(&self) -> &'static str {
+        if self.is_met { "met" } else { "MISSED" }
+    }
 }
 
 /// The results of a run.
@@ -56,6 +119,9 @@ pub struct Results {
     pub redis_syncs: Option<f64>,
     /// Changes under load.
     pub changes: Vec<Change>,
+    /// Results of the part `large`.
+    #[serde(default)]
+    pub figures: Vec<Figure>,
 }
 
 /// How much is measured.

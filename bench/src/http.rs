@@ -1,0 +1,53 @@
+//! Blocking HTTP requests for everything but the measured load, each on a new connection.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use kvapi::Problem;
+
+/// Longer than a node's request timeout, so that the node's own error arrives first.
+pub const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A complete response.
+pub struct Response {
+    /// HTTP status.
+    pub status: u16,
+    /// The response body.
+    pub body: String,
+}
+
+/// The body of a successful `GET`.
+pub fn get(address: &str, path: &str) -> Result<String> {
+    let Response { status, body } = request(address, "GET", path, &[])?;
+    ensure!(status == 200, "{address}{path}: {}", describe(status, body.as_bytes()));
+    Ok(body)
+}
+
+/// Sends a request with a JSON body, which may be empty. HTTP/1.0 ends the response with the connection.
+pub fn request(address: &str, method: &str, path: &str, json: &[u8]) -> Result<Response> {
+    let mut stream = TcpStream::connect(address)?;
+    stream.set_nodelay(true)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    let head = format!(
+        "{method} {path} HTTP/1.0\r\nHost: {address}\r\nContent-Type: application/json\r\n\
+         Content-Length: {}\r\n\r\n",
+        json.len()
+    );
+    stream.write_all(&[head.as_bytes(), json].concat())?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    let (head, body) = response.split_once("\r\n\r\n").context("incomplete response")?;
+    let status = head.split(' ').nth(1).context("response without a status")?.parse()?;
+    Ok(Response { status, body: body.to_owned() })
+}
+
+/// The status and problem code of an error response, such as `503 overloaded`.
+pub fn describe(status: u16, body: &[u8]) -> String {
+    match serde_json::from_slice::<Problem>(body) {
+        Ok(problem) => format!("{status} {}", problem.code.as_str()),
+        Err(_) => status.to_string(),
+    }
+}

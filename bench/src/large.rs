@@ -1,0 +1,150 @@
+//! The part `large`: what happens with more data than memory, and after mass deletion.
+//!
+//! Each case has a file and starts its own clusters. They share [`bulk`] to load data, [`writes`] to send
+//! measured writes, and [`observe`] to watch the servers.
+
+mod bulk;
+mod full_disk;
+mod gets;
+mod listing;
+mod observe;
+mod overwrite;
+mod shim;
+mod slow_reads;
+mod writes;
+mod written;
+
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+
+use crate::cluster::System;
+use crate::results::{Bar, Case, Figure};
+use crate::session::Session;
+
+/// Node arguments for the cases whose results would otherwise depend on the machine's memory.
+const FIXED_MEMORY: [&str; 5] =
+    ["--", "--block-cache-bytes", "256MiB", "--memtable-bytes", "256MiB"];
+
+/// What the command line says about this part.
+pub struct Options {
+    /// How much is measured.
+    pub sizes: Sizes,
+    /// The value of `kvnode --compaction-bytes-per-second` in the case `overwrite`.
+    pub compaction_limit: String,
+}
+
+/// The sizes of all cases.
+#[derive(Clone, Copy)]
+pub struct Sizes {
+    /// Length of one measured load in `slow-reads` and `gets`.
+    load: Duration,
+    /// How long servers must write nothing for their compactions to count as settled.
+    quiet: Duration,
+    /// Values of 1,000 bytes in `slow-reads`.
+    cold_keys: u64,
+    /// The smaller number of keys in `gets`.
+    get_keys: u64,
+    /// Keys that are removed in `listing`.
+    removed_keys: u64,
+    /// Their TTL where they expire.
+    ttl: Duration,
+    /// Size of each node's disk in `full-disk`. Half of it is the node's reserve.
+    disk_bytes: u64,
+    /// Values in `written`.
+    written_keys: u64,
+    /// Size of the data set in `overwrite`.
+    overwritten_bytes: u64,
+    /// How long it is overwritten.
+    overwrite: Duration,
+}
+
+impl Sizes {
+    /// The sizes that the bars are meant for.
+    pub const FULL: Self = Self {
+        load: Duration::from_secs(10),
+        quiet: Duration::from_secs(3),
+        cold_keys: 200_000,
+        get_keys: 1_600_000,
+        removed_keys: 1_000_000,
+        ttl: Duration::from_secs(10),
+        disk_bytes: 1 << 30,
+        written_keys: 200_000,
+        overwritten_bytes: 2 << 30,
+        overwrite: Duration::from_secs(600),
+    };
+    /// Sizes that only show that the cases run.
+    pub const QUICK: Self = Self {
+        load: Duration::from_secs(1),
+        quiet: Duration::from_secs(1),
+        cold_keys: 20_000,
+        get_keys: 40_000,
+        removed_keys: 20_000,
+        ttl: Duration::from_secs(3),
+        disk_bytes: 256 << 20,
+        written_keys: 8_000,
+        overwritten_bytes: 16 << 20,
+        overwrite: Duration::from_secs(8),
+    };
+}
+
+/// Runs one case.
+pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
+    let started = Instant::now();
+    let mut run = Run { session, case, sizes: options.sizes };
+    let ended = match case {
+        Case::SlowReads => slow_reads::run(&mut run),
+        Case::Gets => gets::run(&mut run),
+        Case::Listing => listing::run(&mut run),
+        Case::FullDisk => full_disk::run(&mut run),
+        Case::Written => written::run(&mut run),
+        Case::Overwrite => overwrite::run(&mut run, &options.compaction_limit),
+    };
+    // Otherwise a case that stopped early could show only bars that were met.
+    if let Err(error) = &ended {
+        run.judge("the case stopped", format!("{error:#}"), "runs to its end", false);
+    }
+    eprintln!("  ({:.0} s)", started.elapsed().as_secs_f64());
+    ended
+}
+
+/// A case in progress. Its figures are printed as soon as they are known.
+struct Run<'a> {
+    session: &'a mut Session,
+    case: Case,
+    sizes: Sizes,
+}
+
+impl Run<'_> {
+    /// Records a figure that has no bar.
+    fn note(&mut self, name: &str, value: String) {
+        println!("  {name}: {value}");
+        self.keep(name, value, None);
+    }
+
+    /// Records a figure with its bar.
+    fn judge(&mut self, name: &str, value: String, bar: &str, is_met: bool) {
+        let bar = Bar { text: bar.to_owned(), is_met };
+        println!("  {name}: {value} [bar: {}] {}", bar.text, bar.verdict());
+        self.keep(name, value, Some(bar));
+    }
+
+    fn keep(&mut self, name: &str, value: String, bar: Option<Bar>) {
+        let figure = Figure { case: self.case, name: name.to_owned(), value, bar };
+        self.session.results.figures.push(figure);
+    }
+
+    fn has_kvrocks(&self) -> bool {
+        self.session.results.systems.iter().any(|(system, _)| *system == System::Kvrocks)
+    }
+
+    /// Sleeps, unless the user interrupts the run.
+    fn sleep(&self, duration: Duration) -> Result<()> {
+        let until = Instant::now() + duration;
+        while let Some(left) = until.checked_duration_since(Instant::now()) {
+            self.session.check()?;
+            std::thread::sleep(left.min(Duration::from_millis(100)));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,110 @@
+//! The case `full-disk`: each node fills a small tmpfs, and `kvctl del --prefix` deletes everything.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use kvctl::study::in_bytes;
+
+use super::Run;
+use super::bulk::{self, Action, DiskFull};
+use crate::cluster::Cluster;
+use crate::folder::Folder;
+use crate::session::Load;
+
+/// Many deletions of small values, and few deletions that hide large values.
+const VALUE_BYTES: [usize; 2] = [1000, 64 << 10];
+/// Runs of `kvctl del`. A failed run is reported, and the next one continues its work.
+const DELETE_ATTEMPTS: usize = 5;
+/// Small puts that must all succeed for writes to count as accepted. They reach the leaders on all nodes.
+const PROBE_KEYS: u64 = 32;
+const POLL: Duration = Duration::from_millis(250);
+/// The bars, from the end of the deletion.
+const WRITABLE_MAX: Duration = Duration::from_secs(20);
+const RECLAIMED_MAX: Duration = Duration::from_secs(60);
+const RECLAIMED_SHARE: f64 = 0.9;
+/// How long the nodes are watched: longer than the bars, to show a near miss.
+const WATCH_MAX: Duration = Duration::from_secs(75);
+
+pub fn run(run: &mut Run) -> Result<()> {
+    VALUE_BYTES.into_iter().try_for_each(|value_bytes| measure(run, value_bytes))
+}
+
+fn measure(run: &mut Run, value_bytes: usize) -> Result<()> {
+    let (place, disk_bytes) = (&run.session.place, run.sizes.disk_bytes);
+    let mut folder = Folder::create(place.folder.join("ringkv"))?;
+    let disks = (1..=3).map(|node| folder.mount(&format!("n{node}/data"), disk_bytes));
+    let disks = disks.collect::<Result<Vec<_>>>()?;
+    let reserve = (disk_bytes / 2).to_string();
+    let cluster = Cluster::ringkv_in(folder, place, &["--", "--disk-reserve-bytes", &reserve])?;
+    let empty = used_bytes(&disks)?;
+
+    let load = Load { value_bytes, ..Load::small("put", 0.0, 1, disk_bytes / value_bytes as u64) };
+    match run.bulk(&cluster, &load.plan(0), 0..load.keys, Action::Put) {
+        Err(error) if error.is::<DiskFull>() => {}
+        Err(error) => return Err(error),
+        Ok(()) => bail!("the disks did not fill up"),
+    }
+    let full = used_bytes(&disks)?;
+    let subject = format!("values of {}", in_bytes(value_bytes as u64));
+    delete(run, &cluster, &subject, &format!("{value_bytes}-"))?;
+
+    let (deleted, mut writable, mut reclaimed) = (Instant::now(), None, None);
+    let probe = Load { value_bytes: 1, ..load }.plan(0);
+    let mut used = full.clone();
+    while (writable.is_none() || reclaimed.is_none()) && deleted.elapsed() < WATCH_MAX {
+        if writable.is_none() {
+            let mut ops = bulk::operations(&probe, 0..PROBE_KEYS, Action::Put);
+            let is_accepted = matches!(bulk::send(&cluster.addresses()[0], &mut ops), Ok(None));
+            writable = is_accepted.then(|| deleted.elapsed());
+        }
+        used = used_bytes(&disks)?;
+        let is_reclaimed = |node: usize| {
+            let filled = full[node].saturating_sub(empty[node]) as f64;
+            full[node].saturating_sub(used[node]) as f64 >= RECLAIMED_SHARE * filled
+        };
+        reclaimed = reclaimed.or((0..disks.len()).all(is_reclaimed).then(|| deleted.elapsed()));
+        run.sleep(POLL)?;
+    }
+    let mebibytes =
+        |used: &[u64]| used.iter().map(|it| (it >> 20).to_string()).collect::<Vec<_>>().join("/");
+    let course = [empty, full, used].map(|used| mebibytes(&used)).join(" -> ");
+    run.note(&format!("{subject}, MiB used on each node when empty, full and at the end"), course);
+    judge_time(run, &format!("{subject}, writes are accepted"), writable, WRITABLE_MAX);
+    judge_time(
+        run,
+        &format!("{subject}, 90 % of the space is back on each node"),
+        reclaimed,
+        RECLAIMED_MAX,
+    );
+    Ok(())
+}
+
+fn delete(run: &mut Run, cluster: &Cluster, subject: &str, prefix: &str) -> Result<()> {
+    let (started, name) = (Instant::now(), format!("{subject}, kvctl del"));
+    for _ in 0..DELETE_ATTEMPTS {
+        match cluster.kvctl(&["--output", "json", "del", "--prefix", prefix, "--yes"]) {
+            Ok(output) => {
+                let keys = &serde_json::from_str::<serde_json::Value>(&output)?["deleted"];
+                run.note(&name, format!("{keys} keys in {:.0} s", started.elapsed().as_secs_f64()));
+                return Ok(());
+            }
+            Err(error) => run.judge(&name, format!("{error:#}"), "succeeds", false),
+        }
+        run.sleep(Duration::from_secs(1))?;
+    }
+    bail!("kvctl del failed {DELETE_ATTEMPTS} times")
+}
+
+fn judge_time(run: &mut Run, name: &str, time: Option<Duration>, bar: Duration) {
+    let value = match time {
+        Some(time) => format!("after {:.1} s", time.as_secs_f64()),
+        None => format!("not within {} s", WATCH_MAX.as_secs()),
+    };
+    run.judge(name, value, &format!("<= {} s", bar.as_secs()), time.is_some_and(|it| it <= bar));
+}
+
+fn used_bytes(disks: &[PathBuf]) -> Result<Vec<u64>> {
+    let used = |disk| rustix::fs::statvfs(disk).map(|it| (it.f_blocks - it.f_bfree) * it.f_frsize);
+    Ok(disks.iter().map(used).collect::<Result<_, _>>()?)
+}

@@ -1,0 +1,77 @@
+// An LD_PRELOAD library that delays pread, and counts the reads and opens of the thread named "core".
+//
+// All nodes map the control file that RINGKV_READS_CONTROL names. shim.rs reads and writes the same layout.
+#undef _FORTIFY_SOURCE
+#define _GNU_SOURCE
+#include <fcntl.h>
+#include <stdarg.h>
+#include <stdatomic.h>
+#include <stdint.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <sys/prctl.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+struct control {
+  _Atomic uint64_t delay_micros, reads, core_reads, core_read_opens, core_write_opens;
+};
+
+// Calls made before the constructor has run are counted in a private copy.
+static struct control unmapped, *control = &unmapped;
+
+__attribute__((constructor)) static void map_control(void) {
+  const char *path = getenv("RINGKV_READS_CONTROL");
+  int file = path ? syscall(SYS_openat, AT_FDCWD, path, O_RDWR) : -1;
+  if (file < 0) return;
+  void *mapped = mmap(NULL, sizeof *control, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
+  if (mapped != MAP_FAILED) control = mapped;
+  close(file);
+}
+
+// Not cached: a new thread has its parent's name until it sets its own.
+static int is_core(void) {
+  char name[16] = "";
+  prctl(PR_GET_NAME, name);
+  return strcmp(name, "core") == 0;
+}
+
+ssize_t pread64(int file, void *buffer, size_t bytes, off64_t offset) {
+  control->reads++;
+  if (is_core()) control->core_reads++;
+  uint64_t delay = control->delay_micros;
+  if (delay) usleep(delay);
+  return syscall(SYS_pread64, file, buffer, bytes, offset);
+}
+
+ssize_t pread(int file, void *buffer, size_t bytes, off_t offset) {
+  return pread64(file, buffer, bytes, offset);
+}
+
+static int counted_open(int directory, const char *path, int flags, mode_t mode) {
+  int is_on_disk = strncmp(path, "/proc/", 6) != 0 && strncmp(path, "/sys/", 5) != 0;
+  if (is_on_disk && is_core()) {
+    if ((flags & O_ACCMODE) == O_RDONLY) control->core_read_opens++;
+    else control->core_write_opens++;
+  }
+  return syscall(SYS_openat, directory, path, flags, mode);
+}
+
+// The mode is passed only if the call can create a file.
+#define OPEN_IN(directory)                                                  \
+  va_list rest;                                                             \
+  va_start(rest, flags);                                                    \
+  int creates = (flags & O_CREAT) || (flags & O_TMPFILE) == O_TMPFILE;      \
+  mode_t mode = creates ? va_arg(rest, mode_t) : 0;                         \
+  va_end(rest);                                                             \
+  return counted_open(directory, path, flags, mode);
+
+int open(const char *path, int flags, ...) { OPEN_IN(AT_FDCWD) }
+int open64(const char *path, int flags, ...) { OPEN_IN(AT_FDCWD) }
+int openat(int directory, const char *path, int flags, ...) { OPEN_IN(directory) }
+int openat64(int directory, const char *path, int flags, ...) { OPEN_IN(directory) }
+
+// Code compiled with _FORTIFY_SOURCE calls these when it passes no mode.
+int __open_2(const char *path, int flags) { return counted_open(AT_FDCWD, path, flags, 0); }
+int __open64_2(const char *path, int flags) { return counted_open(AT_FDCWD, path, flags, 0); }

@@ -1,0 +1,75 @@
+//! Compiles and controls `shim.c`, which makes the nodes' disk reads slow and counts them.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::folder::Folder;
+
+/// The fields of `struct control`: the delay, then the counters.
+const FIELDS: usize = 5;
+
+/// The compiled library and its control file.
+pub struct Shim {
+    folder: Folder,
+    control: File,
+}
+
+/// Calls of all nodes together.
+#[derive(Clone, Copy, Debug)]
+pub struct Calls {
+    /// `pread` calls of all threads.
+    pub reads: u64,
+    /// `pread` calls of the core thread.
+    pub core_reads: u64,
+    /// Files that the core thread opened read-only.
+    pub core_read_opens: u64,
+    /// Files that the core thread opened for writing, such as a new WAL file.
+    pub core_write_opens: u64,
+}
+
+impl Shim {
+    /// Compiles the library in a new subdirectory.
+    pub fn build(parent: &Path) -> Result<Self> {
+        // The nodes have another working directory.
+        let folder = Folder::create(fs::canonicalize(parent)?.join("shim"))?;
+        fs::write(folder.path().join("shim.c"), include_str!("shim.c"))?;
+        let output = Command::new("cc")
+            .args(["-std=c11", "-O2", "-shared", "-fPIC", "-o", "shim.so", "shim.c"])
+            .current_dir(folder.path())
+            .output()
+            .context("cannot run the C compiler `cc`")?;
+        let errors = String::from_utf8_lossy(&output.stderr);
+        ensure!(output.status.success(), "shim.c does not compile: {errors}");
+        let control = File::create_new(folder.path().join("control"))?;
+        control.set_len(8 * FIELDS as u64)?;
+        Ok(Self { folder, control })
+    }
+
+    /// The environment variables that load the library into a process.
+    pub fn environment(&self) -> Vec<(&'static str, PathBuf)> {
+        let path = |name| self.folder.path().join(name);
+        vec![("LD_PRELOAD", path("shim.so")), ("RINGKV_READS_CONTROL", path("control"))]
+    }
+
+    /// Adds a delay to each `pread`, and resets the counters.
+    pub fn start(&self, delay: Duration) -> Result<()> {
+        let mut fields = [[0; 8]; FIELDS];
+        fields[0] = u64::try_from(delay.as_micros())?.to_ne_bytes();
+        Ok(self.control.write_all_at(fields.as_flattened(), 0)?)
+    }
+
+    /// Removes the delay. Returns the calls since the start.
+    pub fn stop(&self) -> Result<Calls> {
+        let mut fields = [[0; 8]; FIELDS];
+        self.control.read_exact_at(fields.as_flattened_mut(), 0)?;
+        self.start(Duration::ZERO)?;
+        let [_, reads, core_reads, core_read_opens, core_write_opens] =
+            fields.map(u64::from_ne_bytes);
+        Ok(Calls { reads, core_reads, core_read_opens, core_write_opens })
+    }
+}

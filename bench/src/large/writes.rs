@@ -1,0 +1,129 @@
+//! Measured writes to ringkv through the load generator, with a count of each kind of error.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow};
+use kvctl::bench::link::LinkError;
+use kvctl::bench::plan::Operation;
+use kvctl::bench::ringkv::{RingkvClient, Target, Write, end_of};
+use kvctl::bench::run::{self, Intensity, Schedule};
+use kvctl::bench::tally::{End, Report};
+use kvctl::bench::worker::Client;
+
+use crate::cluster::Cluster;
+use crate::http;
+use crate::session::{Load, Session};
+
+/// A prime above any number of keys: multiplying by it visits each key once, in scattered order.
+const STRIDE: u64 = 2_654_435_761;
+
+/// A closed loop of writes.
+pub struct Writes<'a> {
+    /// Clients, keys and values.
+    pub load: &'a Load,
+    /// The kind of request.
+    pub write: Write,
+    /// Which keys are written.
+    pub keys: Keys,
+    /// How long the loop runs, at most.
+    pub duration: Duration,
+}
+
+/// Which keys are written.
+#[derive(Clone, Copy)]
+pub enum Keys {
+    /// Uniformly random keys.
+    Random,
+    /// Each even key or each odd key once, in a fixed scattered order. The loop ends when they run out.
+    Once {
+        /// 0 for the even keys, 1 for the odd keys.
+        parity: u64,
+        /// The position in that order at which the loop starts.
+        first: u64,
+    },
+}
+
+/// Failed requests by status and problem code.
+#[derive(Debug, Default)]
+pub struct Errors(pub BTreeMap<String, u64>);
+
+impl Errors {
+    /// Counts one failure.
+    pub fn count(&mut self, error: String) {
+        *self.0.entry(error).or_default() += 1;
+    }
+}
+
+impl fmt::Display for Errors {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let counts: Vec<_> =
+            self.0.iter().map(|(error, count)| format!("{count} x {error}")).collect();
+        formatter.write_str(&if counts.is_empty() { "none".to_owned() } else { counts.join(", ") })
+    }
+}
+
+impl Writes<'_> {
+    /// Runs the loop.
+    pub fn run(&self, session: &Session, cluster: &Cluster) -> Result<(Report, Errors)> {
+        let target = cluster.ringkv_target().context("the cluster is not ringkv")?;
+        let target = Arc::new(Target { timeout: http::TIMEOUT, ..target.clone() });
+        let (plan, errors) = (self.load.plan(1), Arc::<Mutex<Errors>>::default());
+        let is_ended = Arc::new(AtomicBool::new(false));
+        let intensity =
+            Intensity { is_ended: Arc::clone(&is_ended), ..session.intensity(self.load.clients) };
+        let client = |number| Writer {
+            client: RingkvClient::new(Arc::clone(&target), Arc::clone(&plan), number)
+                .with_write(self.write),
+            keys: self.keys,
+            pairs: self.load.keys / 2,
+            errors: Arc::clone(&errors),
+            is_ended: Arc::clone(&is_ended),
+            is_interrupted: Arc::clone(&session.is_ended),
+        };
+        let report = run::run(&plan, Schedule::Closed(self.duration), &intensity, client);
+        let report = report.map_err(|failure| anyhow!("{}", failure.message))?;
+        session.check()?;
+        let errors = std::mem::take(&mut *errors.lock().unwrap_or_else(PoisonError::into_inner));
+        Ok((report, errors))
+    }
+}
+
+struct Writer {
+    client: RingkvClient,
+    keys: Keys,
+    /// The number of even keys, and of odd keys.
+    pairs: u64,
+    errors: Arc<Mutex<Errors>>,
+    is_ended: Arc<AtomicBool>,
+    is_interrupted: Arc<AtomicBool>,
+}
+
+impl Client for Writer {
+    async fn perform(&mut self, index: u64, operation: Operation) -> (End, u64) {
+        let (key, is_last) = match self.keys {
+            Keys::Random => (operation.key, false),
+            Keys::Once { parity, first } => {
+                ((first + index) * STRIDE % self.pairs * 2 + parity, index + 1 >= self.pairs)
+            }
+        };
+        if is_last || self.is_interrupted.load(Ordering::Relaxed) {
+            self.is_ended.store(true, Ordering::Relaxed);
+        }
+        let (reply, redirects) = self.client.request(index, Operation { key, ..operation }).await;
+        let end = end_of(operation.kind, &reply);
+        if end != End::Done {
+            let error = match &reply {
+                Ok(reply) => http::describe(reply.status, &reply.refusal),
+                Err(LinkError::NotSent) => "no connection".to_owned(),
+                Err(LinkError::Broken) => "broken connection".to_owned(),
+                Err(LinkError::Timeout) => "client timeout".to_owned(),
+            };
+            self.errors.lock().unwrap_or_else(PoisonError::into_inner).count(error);
+        }
+        (end, redirects)
+    }
+}

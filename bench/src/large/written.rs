@@ -1,0 +1,68 @@
+//! The case `written`: the write amplification of new, incompressible 16 KiB values.
+
+use anyhow::{Result, ensure};
+use kvctl::bench::run::Schedule;
+use kvctl::study::in_bytes;
+
+use super::{FIXED_MEMORY, Run};
+use crate::cluster::Cluster;
+use crate::machine::Usage;
+use crate::session::Load;
+
+const KVROCKS: [&str; 2] = ["--rocksdb.enable_blob_files", "yes"];
+const VALUE_BYTES: usize = 16 << 10;
+const CLIENTS: usize = 64;
+/// The bar. Three is the floor: a value is written to the WAL twice, and once to a data file.
+const AMPLIFICATION_MAX: f64 = 3.5;
+
+pub fn run(run: &mut Run) -> Result<()> {
+    let cluster = Cluster::ringkv(&run.session.place, &FIXED_MEMORY)?;
+    let times = measure(run, cluster)?;
+    let bar = format!("<= {AMPLIFICATION_MAX} times");
+    run.judge(
+        "ringkv, written on the worst node",
+        format!("{times:.2} times"),
+        &bar,
+        times <= AMPLIFICATION_MAX,
+    );
+    if run.has_kvrocks() {
+        let cluster = Cluster::kvrocks(&run.session.place, &KVROCKS)?;
+        let times = measure(run, cluster)?;
+        run.note("Kvrocks with blob files, written", format!("{times:.2} times"));
+    }
+    Ok(())
+}
+
+/// Returns the highest ratio of a server's `write_bytes` to the size of the values.
+fn measure(run: &mut Run, cluster: Cluster) -> Result<f64> {
+    let load = Load {
+        value_bytes: VALUE_BYTES,
+        ..Load::small("put", 0.0, CLIENTS, run.sizes.written_keys)
+    };
+    let usages = || cluster.servers().iter().map(|pid| Usage::of([*pid])).collect::<Vec<_>>();
+    let before = usages();
+    let report = run.session.load(&cluster, &load, Schedule::Preload)?;
+    run.session.check()?;
+    ensure!(
+        report.operations >= load.keys,
+        "only {} values were written: {:?}",
+        report.operations,
+        report.errors
+    );
+    run.settle(&cluster)?;
+    let (after, bytes) = (usages(), load.keys * VALUE_BYTES as u64);
+    let ratios = |counter: fn(&Usage) -> u64| -> Vec<f64> {
+        let ratio =
+            |(after, before)| counter(after).saturating_sub(counter(before)) as f64 / bytes as f64;
+        after.iter().zip(&before).map(ratio).collect()
+    };
+    let (written, passed) = (ratios(|it| it.written_bytes), ratios(|it| it.write_call_bytes));
+    ensure!(written.iter().all(|it| *it > 0.0), "a server has exited, or --dir is not on a disk");
+    let name = format!("{}, {} of values", cluster.system.name(), in_bytes(bytes));
+    let value = format!(
+        "{:.0} puts/s; write_bytes {written:.2?} times, wchar {passed:.2?} times",
+        report.per_second
+    );
+    run.note(&name, value);
+    Ok(written.into_iter().fold(0.0, f64::max))
+}

@@ -1,0 +1,44 @@
+//! The section on more data than memory: each figure beside its bar.
+
+use clap::ValueEnum;
+use kvctl::study::{Cell, Sheet, Study};
+
+use crate::cluster::System;
+use crate::results::{Case, Figure, Results};
+
+pub fn large(results: &Results) -> Option<Study> {
+    let sheets = Case::value_variants().iter().map(|case| sheet(results, *case));
+    let sheets: Vec<Sheet> = sheets.filter(|sheet| !sheet.rows.is_empty()).collect();
+    let version =
+        |(system, version): &(System, String)| (system.name().to_owned(), version.as_str().into());
+    (!sheets.is_empty()).then(|| Study {
+        name: "large",
+        title: "More data than memory".to_owned(),
+        lead: "Each table shows one case. The bars are ringkv's targets; rows without a bar give context. Kvrocks \
+               is one unreplicated server that does not sync its writes."
+            .to_owned(),
+        sheets,
+        settings: serde_json::Value::Object(results.systems.iter().map(version).collect()),
+        ..Study::default()
+    })
+}
+
+fn sheet(results: &Results, case: Case) -> Sheet {
+    let mut sheet = Sheet::new(case.title(), &["", "measured", "bar", "result"]);
+    for Figure { name, value, bar, .. } in results.figures.iter().filter(|it| it.case == case) {
+        let (bar, verdict) = bar.as_ref().map_or(("", ""), |bar| (&bar.text, bar.verdict()));
+        sheet.row([name, value, bar, verdict].map(Cell::text));
+    }
+    sheet
+}
+
+/// One line for each case, for the terminal.
+pub fn summary(results: &Results) -> String {
+    let line = |case: &Case| {
+        let figures = results.figures.iter().filter(|it| it.case == *case);
+        let bars: Vec<_> = figures.filter_map(|it| it.bar.as_ref()).collect();
+        let met = bars.iter().filter(|bar| bar.is_met).count();
+        (!bars.is_empty()).then(|| format!("{}: {met} of {} bars met\n", case.title(), bars.len()))
+    };
+    Case::value_variants().iter().filter_map(line).collect()
+}
