@@ -16,7 +16,7 @@ STORIES := --workspace --features kvnode/faults --locked $(call unoptimised,kvno
 DIR ?= ringkv-dev
 
 .PHONY: all run test setup build programs fmt-check clippy deny unit processes clients alerts docs dist audit
-.PHONY: long-runs cuts soak model mutants mutants-check schemathesis chaos bench clean
+.PHONY: long-runs cuts soak model mutants mutants-check schemathesis chaos bench capacity clean
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
 
@@ -123,10 +123,16 @@ chaos: long-runs cuts
 	"$(CARGO_TARGET_DIR)/release/matrix"
 
 ## make bench: a page with charts, bench.html, of ringkv beside etcd and Redis. It takes half an hour;
-## BENCH=--quick takes minutes, and BENCH=--help names the parts.
+## BENCH=--quick takes minutes, and BENCH=--help names the parts. BENCH=large measures more data than memory.
 bench: setup
 	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --bin bench --locked
 	@"$(CARGO_TARGET_DIR)/release/bench" $(BENCH)
+
+## make capacity: three nodes with 10 GiB of data and 1 GiB of memory each, while a node joins and another is killed.
+## It needs root for memory cgroups, and 50 GiB free in TMPDIR (default: /var/tmp); CAPACITY=--help lists the options.
+capacity: setup
+	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --bin capacity --locked
+	@TMPDIR="$${TMPDIR:-/var/tmp}" "$(CARGO_TARGET_DIR)/release/capacity" $(CAPACITY)
 
 clean:
 	rm -rf "$(DIR)"

@@ -215,7 +215,11 @@ fn has_moved(plan: &PlanRecord) -> bool {
 
 /// Gives the orders that start a plan. They may be lost with the leader that took them; the records say whether
 /// they were.
-async fn begin(cluster: &Cluster, orders: &[Vec<&str>], after: u64) -> anyhow::Result<PlanRecord> {
+pub(crate) async fn begin(
+    cluster: &Cluster,
+    orders: &[Vec<&str>],
+    after: u64,
+) -> anyhow::Result<PlanRecord> {
     wait_for(&format!("{orders:?} to be under way"), ORDER_DEADLINE, async || {
         match newest_plan(cluster).await {
             Ok(plan) if plan.id > after => return Ok(()),
@@ -231,7 +235,7 @@ async fn begin(cluster: &Cluster, orders: &[Vec<&str>], after: u64) -> anyhow::R
 }
 
 /// Gives an order until it is taken.
-async fn order(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<()> {
+pub(crate) async fn order(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<()> {
     wait_for(&format!("{arguments:?} to be taken"), ORDER_DEADLINE, async || {
         run(cluster, arguments).await.map_err(|error| format!("{error:#}"))
     })

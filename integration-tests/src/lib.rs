@@ -13,6 +13,7 @@
 pub mod absence;
 pub mod browser;
 pub mod caller;
+pub mod capacity;
 pub mod checker;
 pub mod cluster;
 mod command;

@@ -1,0 +1,222 @@
+//! A cluster with far more data than memory: it is loaded, a node joins, a node is killed and restarted, and every
+//! key is read back. The clients of [hot keys](crate::hot_keys) run under the linearizability checker meanwhile.
+//!
+//! Nodes run with default settings, each in its own memory cgroup. No rate or latency makes the run fail; a wrong or
+//! missing value, a history that is not linearizable, or a node that exits does.
+
+mod cgroup;
+mod clients;
+mod data;
+mod meter;
+mod monitor;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use kvapi::plans::{PlanPhase, PlanRecord};
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use tokio::task::JoinSet;
+
+use crate::checker;
+use crate::cluster::{Cluster, ClusterOptions, find_program};
+use crate::growth::{begin, order};
+use crate::history::{Operation, RunClock};
+use crate::hot_keys::{HotClient, Protocol, Shared};
+use crate::plans::wait_plan;
+use crate::wait::{hold, wait_for};
+use cgroup::Cgroups;
+use clients::Clients;
+use data::Data;
+use monitor::Monitor;
+
+/// The last node joins the first node's zone and takes half of its data.
+const NODES: [&str; 4] = ["n1", "n2", "n3", "n4"];
+/// The node that is killed, and the node that it has to catch up with. Both hold all partitions.
+const KILLED: usize = 1;
+const WITNESS: usize = 2;
+/// Disk space for each GiB of data: three and a half replicas, and a quarter more for compactions.
+const DISK_PER_GIB: f64 = 3.5 * 1.25;
+/// GiB for the WAL, Raft log and disk reserve of all nodes.
+const DISK_FIXED_GIB: f64 = 6.0;
+const GIB: f64 = (1 << 30) as f64;
+/// `TMPFS_MAGIC` of statfs(2).
+const TMPFS: u32 = 0x0102_1994;
+/// Timeout of the join, and of each stage of the restart.
+const STAGE_TIMEOUT: Duration = Duration::from_secs(1200);
+/// Timeout of one call of the Rust client, with its retries.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Clients under the linearizability checker, and the time between their bursts.
+const CHECKED_CLIENTS: u32 = 4;
+const CHECKED_PACE: Duration = Duration::from_millis(100);
+
+/// Loads three nodes with more data than memory, joins a fourth, kills one, and reads every key back.
+///
+/// The data goes to TMPDIR. The variables KVNODE and KVCTL name other binaries than those beside this one.
+#[derive(Clone, Debug, clap::Parser)]
+pub struct Options {
+    /// GiB of values on each of the three initial nodes.
+    #[arg(long, default_value_t = 10.0)]
+    pub gibibytes: f64,
+    /// Keys with values of 32 to 512 bytes. The rest of the data is in values of 4 to 256 KiB.
+    #[arg(long, default_value_t = 1_000_000)]
+    pub small_keys: u64,
+    /// Memory limit of each node, page cache included.
+    #[arg(long, default_value_t = 1024)]
+    pub memory_mebibytes: u64,
+    /// Number of partitions.
+    #[arg(long, default_value_t = 256)]
+    pub partitions: u32,
+    /// Length in seconds of each phase that has no end of its own.
+    #[arg(long, default_value_t = 30)]
+    pub seconds: u64,
+    /// Operations per second in the paced phases.
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
+    pub rate: u32,
+    /// Throttle of snapshot transfers, in bytes per second.
+    #[arg(long, default_value = "128MiB")]
+    pub throttle: String,
+}
+
+/// Runs all phases and prints the results of each when it ends.
+pub async fn run(options: &Options) -> anyhow::Result<()> {
+    let started = Instant::now();
+    check_disk(options.gibibytes)?;
+    let data = Data::new(options.small_keys, (options.gibibytes * GIB) as u64)?;
+    println!("{data}; {} MiB of memory for each node", options.memory_mebibytes);
+    let cgroups = Cgroups::create(&NODES, options.memory_mebibytes << 20)?;
+    let program = Some(cgroups.launcher(&find_program("kvnode", "KVNODE")?)?);
+    let shape = ClusterOptions { partitions: options.partitions, program, ..Default::default() };
+    let mut cluster = Cluster::start(shape).await?;
+    cluster.add_spare("z1").await?;
+    let clients = Arc::new(Clients::new(cluster.routing_client(CALL_TIMEOUT).await?, data));
+
+    let mut monitor = Monitor::new(&cluster, &cgroups);
+    let ended = tokio::select! {
+        ended = Box::pin(phases(&cluster, &clients, options)) => ended,
+        exited = monitor.watch(&clients.meter) => Err(exited),
+    };
+    if ended.is_err() {
+        clients.meter.end_phase();
+    }
+    monitor.report();
+    let verdict = checker::check(&ended?, cluster.directory())?;
+    println!("linearizable: {verdict:?}");
+    clients.check()?;
+    println!("all {} keys were read back and compared", data.keys());
+    cluster.finish()?;
+    println!("passed in {:.0?}", started.elapsed());
+    Ok(())
+}
+
+fn check_disk(gibibytes: f64) -> anyhow::Result<()> {
+    let directory = std::env::temp_dir();
+    let shown = directory.display();
+    let disk = rustix::fs::statfs(&directory).with_context(|| format!("cannot read {shown}"))?;
+    ensure!(disk.f_type as u32 != TMPFS, "{shown} is a tmpfs: set TMPDIR to a directory on a disk");
+    let free = disk.f_bavail as f64 * disk.f_bsize as f64 / GIB;
+    let needed = gibibytes * DISK_PER_GIB + DISK_FIXED_GIB;
+    ensure!(
+        free >= needed,
+        "{shown} has {free:.0} GiB free, but the run needs {needed:.0} GiB: free some space, set TMPDIR, or lower \
+         --gibibytes"
+    );
+    Ok(())
+}
+
+/// Returns the history of the checked clients.
+async fn phases(
+    cluster: &Cluster,
+    clients: &Arc<Clients>,
+    options: &Options,
+) -> anyhow::Result<Vec<Operation>> {
+    let (meter, length) = (&clients.meter, Duration::from_secs(options.seconds));
+    let (shared, clock) = (Arc::<Shared>::default(), RunClock::start());
+    let mut checked = JoinSet::new();
+    for number in 0..CHECKED_CLIENTS {
+        let random = SmallRng::seed_from_u64(number.into());
+        let client = HotClient::new(
+            number,
+            &cluster.addresses(),
+            Protocol::Http,
+            random,
+            Arc::clone(&shared),
+        );
+        checked.spawn(client.run(CHECKED_PACE, clock));
+    }
+    meter.phase("load", clients.load()).await?;
+
+    let timed = async || {
+        hold(length).await;
+        Ok(())
+    };
+    let paced = Some(options.rate);
+    meter.phase("mix, unpaced", clients.mix_during(None, timed())).await?;
+    meter.phase("mix, paced", clients.mix_during(paced, timed())).await?;
+    meter.phase("n4 joins", clients.mix_during(paced, join(cluster, options))).await?;
+    let kill = async {
+        // So that the node has a WAL to replay and requests in flight.
+        hold(length / 10).await;
+        cluster.node(KILLED).kill()?;
+        timed().await
+    };
+    meter.phase("n2 is killed", clients.mix_during(paced, kill)).await?;
+    meter.phase("n2 restarts", clients.mix_during(paced, restart(cluster))).await?;
+    meter.phase("mix, paced, four nodes", clients.mix_during(paced, timed())).await?;
+
+    shared.stop.store(true, Ordering::Relaxed);
+    meter.phase("read back", clients.read_back()).await?;
+    let histories = checked.join_all().await.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
+    Ok(histories.concat())
+}
+
+/// Joins the spare, and ends the grace period so that the old replicas are deleted.
+async fn join(cluster: &Cluster, options: &Options) -> anyhow::Result<()> {
+    let started = Instant::now();
+    order(cluster, &["migrate", "throttle", "--bytes-per-second", &options.throttle]).await?;
+    let commands = [vec!["plan", "clear"], vec!["join", NODES[3]], vec!["plan", "apply", "--yes"]];
+    begin(cluster, &commands, 0).await?;
+    let is_over = |plan: &PlanRecord| plan.is_serving() || plan.reason.is_some();
+    let plan = wait_plan(cluster, "n4 to serve", 0, STAGE_TIMEOUT, is_over).await?;
+    ensure!(plan.reason.is_none(), "the join was aborted: {:?}", plan.reason);
+    let (moves, mebibytes) = (plan.moves.len(), plan.bytes_total >> 20);
+    println!("n4 serves after {:.1?}: {moves} moves, {mebibytes} MiB", started.elapsed());
+    order(cluster, &["migrate", "finish", "--yes"]).await?;
+    let is_finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
+    wait_plan(cluster, "the plan to finish", 0, STAGE_TIMEOUT, is_finished).await?;
+    println!("the plan has finished after {:.1?}", started.elapsed());
+    Ok(())
+}
+
+/// Starts the killed node, and waits until it has applied all that was committed at its start.
+async fn restart(cluster: &Cluster) -> anyhow::Result<()> {
+    let replicas = async |node| {
+        let info = cluster.info(node).await.map_err(|error| format!("{error:#}"))?;
+        Ok::<_, String>(info.replicas.unwrap_or_default())
+    };
+    let committed =
+        wait_for("commit indexes", STAGE_TIMEOUT, async || replicas(WITNESS).await).await?;
+    let started = Instant::now();
+    cluster.node(KILLED).start()?;
+    for path in ["/livez", "/readyz"] {
+        let is_ok = async || cluster.ask(KILLED, path).await.map_err(|error| format!("{error:#}"));
+        wait_for(&format!("n2's {path}"), STAGE_TIMEOUT, is_ok).await?;
+        println!("n2 returns 200 for {path} after {:.1?}", started.elapsed());
+    }
+    wait_for("n2 to catch up", STAGE_TIMEOUT, async || {
+        let applied: HashMap<_, _> =
+            replicas(KILLED).await?.iter().map(|it| (it.partition, it.applied_index)).collect();
+        let behind =
+            committed.iter().filter(|it| applied.get(&it.partition) < Some(&it.commit_index));
+        match behind.count() {
+            0 => Ok(()),
+            count => Err(format!("{count} partitions are behind")),
+        }
+    })
+    .await?;
+    println!("n2 has caught up after {:.1?}", started.elapsed());
+    Ok(())
+}
