@@ -182,6 +182,11 @@ impl<R> Replica<R> {
         self.compare_with(voters.collect(), Some(due_ms), turn);
     }
 
+    /// Stops waiting for the digests of a scrub. The partition stays due.
+    pub fn abandon_scrub(&mut self) {
+        self.verifier.asked.take_if(|asked| asked.is_scrub());
+    }
+
     fn compare_with(
         &mut self,
         replicas: Vec<Member>,

@@ -34,6 +34,10 @@ impl<R> Core<R> {
         let ordered_ms = view.scrub_ordered_ms;
         if ordered_ms != self.scrubber.ordered_ms {
             self.scrubber = Scrubber { ordered_ms, next_look: turn.now, ..self.scrubber };
+            // The scrub in progress may wait for a digest that was lost. The requested one must not wait behind it.
+            if let Some(replica) = self.scrubber.last.and_then(|last| self.replicas.get_mut(last)) {
+                replica.abandon_scrub();
+            }
         }
         let last = self.scrubber.last;
         let is_busy = last.is_some_and(|last| {

@@ -447,6 +447,22 @@ fn all_copies_are_compared_on_order_and_every_replica_knows_when() {
 }
 
 #[test]
+fn a_requested_scrub_does_not_wait_for_a_digest_that_a_quick_restart_lost() {
+    // With one of these delays the follower restarts after it applied the command and before it sent its digest.
+    for delay in 0..40 {
+        let (mut trio, leader) = with_leader(0);
+        order_scrub(&mut trio);
+        (0..delay).for_each(|_| trio.step());
+        trio.restart((leader + 1) % 3);
+        (0..300).for_each(|_| trio.step());
+        order_scrub(&mut trio);
+        (0..300).for_each(|_| trio.step());
+        let compared = trio.summary(leader, group()).expect("it runs").compared;
+        assert!(compared.at_ms >= trio.view(leader).scrub_ordered_ms, "delay {delay}");
+    }
+}
+
+#[test]
 fn copies_are_compared_once_for_each_order_though_the_clocks_were_ahead_when_it_was_given() {
     const NOON: u64 = 1_800_000_000_000;
     const HOUR: u64 = 3_600_000;
