@@ -13,12 +13,12 @@ use kvcore::cluster::{
 use kvcore::group::DUE_ROWS_MAX;
 use kvcore::message::PeerMessage;
 use kvcore::partition::{
-    Command, Condition, PartitionDigest, PartitionDigestBuilder, PartitionState, RecordHead,
+    Command, Condition, PartitionDigest, PartitionDigestBuilder, PartitionState, Need,
     RecordMap,
 };
 use kvcore::snapshot::{BuiltSnapshot, SnapshotManifest};
 use kvcore::storage::{
-    Boot, BootReplica, Progress, ReplicaRecord, Store, StoreError, Unreadable, WriteBatch, WriteOp,
+    Boot, BootReplica, Progress, ReplicaRecord, Store, StoreError, ReadError, WriteBatch, WriteOp,
 };
 use kvcore::{
     Core, CoreConfig, Effect, Event, Faults, Generation, GroupId, ReplicaId, Settings, SnapshotId,
@@ -263,26 +263,17 @@ impl Disk {
 }
 
 impl Store for Disk {
-    fn head(
-        &self,
-        partition: PartitionId,
-        generation: Generation,
-        key: &[u8],
-    ) -> Result<Option<RecordHead>, Unreadable> {
-        let row = self.row(partition, generation, key)?;
-        let head = row.as_deref().map(RecordHead::decode).transpose();
-        head.map_err(|error| Unreadable { reason: error.to_string() })
-    }
-
     fn row(
         &self,
         partition: PartitionId,
         generation: Generation,
         key: &[u8],
-    ) -> Result<Option<Bytes>, Unreadable> {
+        need: Need,
+    ) -> Result<Option<Bytes>, ReadError> {
         let rows = self.rows(partition, generation);
         let is_record = generation == generation.installation();
-        Ok(if is_record { rows.records.get(key) } else { rows.system.get(key) }.cloned())
+        let row = if is_record { rows.records.get(key) } else { rows.system.get(key) };
+        Ok(row.map(|row| need.of(row)))
     }
 
     fn write(&mut self, batch: WriteBatch) -> Result<(), StoreError> {

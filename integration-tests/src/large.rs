@@ -229,7 +229,9 @@ impl Large {
             }
             Effect::Alarm(alarm) => panic!("n{number}: {alarm}"),
             Effect::MessageRefused { why, .. } => panic!("n{number}: {why}"),
+            Effect::Prefetch(_) => unreachable!("all rows of these disks are in memory"),
             Effect::Reply { .. }
+            | Effect::LoadChanged(_)
             | Effect::LeaderChanged { .. }
             | Effect::DropSnapshot { .. }
             | Effect::SweepGeneration { .. }

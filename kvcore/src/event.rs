@@ -10,11 +10,13 @@ use thiserror::Error;
 
 use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterState};
 use crate::faults::Hold;
+use crate::flow::{Limit, Load, Pressure};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
 use crate::message::{CopyFailure, DiskRoom, Implausible, PeerMessage};
 use crate::partition::{Command, PartitionDigest, PartitionState, WriteOutcome};
 use crate::read_gate::ReadGate;
 use crate::snapshot::{BuiltSnapshot, SnapshotManifest};
+use crate::storage::{FetchedRow, Prefetch, PrefetchTicket};
 use crate::time::Time;
 
 /// Something that happened. `R` is the shell's handle for an answer; the core gives each back
@@ -69,6 +71,13 @@ pub enum Event<R> {
         low: LogIndex,
         /// The entries from there on; empty if the log was truncated meanwhile.
         entries: Vec<Entry>,
+    },
+    /// Rows that [`Effect::Prefetch`] asked for.
+    Prefetched {
+        /// The ticket of the request.
+        ticket: PrefetchTicket,
+        /// The rows, in any order.
+        rows: Vec<FetchedRow>,
     },
     /// The snapshot that [`Effect::BuildSnapshot`] asked for, or `None` if that failed.
     SnapshotBuilt {
@@ -169,6 +178,8 @@ pub enum Event<R> {
     },
     /// The room on this node's disk changed.
     DiskRoom(DiskRoom),
+    /// The store came closer to one of its limits, or moved away from it.
+    StorePressure(Pressure),
     /// Hold plans back in one place, or let them go on; only tests do.
     Hold(Option<Hold>),
 }
@@ -210,6 +221,8 @@ pub enum Effect<R> {
         /// Stop after this many bytes, but not before one entry.
         bytes_max: u64,
     },
+    /// Read rows from the disk and say [`Event::Prefetched`]. The partition applies nothing until then.
+    Prefetch(Prefetch),
     /// Write a partition's current state to a snapshot file and say [`Event::SnapshotBuilt`].
     BuildSnapshot {
         /// The group.
@@ -298,6 +311,8 @@ pub enum Effect<R> {
         /// The group.
         group: GroupId,
     },
+    /// The write pressure on this node changed, or how well the node keeps up.
+    LoadChanged(Load),
     /// Something that an operator must know of.
     Alarm(Alarm),
     /// A message of another node's replica could not be one, and was not taken.
@@ -382,6 +397,9 @@ pub enum Refusal {
     /// The change or transfer does not fit the state of the group now.
     #[error("this does not fit the state of the group now; try again")]
     NotNow,
+    /// Flow control: too few of the group's nodes keep up with the writes.
+    #[error("too few nodes keep up with the writes: {0}")]
+    Throttled(Limit),
 }
 
 /// The core's answer to a request.

@@ -12,6 +12,7 @@
 //! | 4 | keys can be watched, clients have tokens, followers serve reads, and several plans may move a partition at once |
 //! | 5 | backups can be restored, a cluster can be made read-only and mirrored, and nodes tell each other what they served |
 //! | 6 | a partition that loses its majority while two plans move it can be recovered, and its nodes are waited for |
+//! | 7 | large values are kept in blob files, nodes report their write pressure, and operators can start compactions |
 
 use std::fmt;
 
@@ -50,6 +51,9 @@ impl Level {
     pub const FIFTH: Self = Self(5);
     /// The level since which group 0 reckons with all voters that a partition may have while they are swapped.
     pub const SIXTH: Self = Self(6);
+    /// The level since which large values are kept in blob files, nodes report their write pressure, and operators can
+    /// start compactions.
+    pub const SEVENTH: Self = Self(7);
     /// The newest level that this program supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::SIXTH;
 

@@ -17,6 +17,7 @@ pub mod codec;
 pub mod configuration;
 pub mod event;
 pub mod faults;
+pub mod flow;
 pub mod group;
 pub mod ids;
 pub mod level;

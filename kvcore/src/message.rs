@@ -10,6 +10,7 @@ use thiserror::Error;
 
 use crate::cluster::{ClusterState, ViewChange};
 use crate::codec::Since;
+use crate::flow::Load;
 use crate::ids::{GroupId, LogIndex, ReplicaId, Revision, Term};
 use crate::partition::PartitionDigest;
 use crate::time::Time;
@@ -220,6 +221,9 @@ pub struct NodeHeartbeat {
     /// What the sender's clocks say.
     #[serde(with = "Since::<2>")]
     pub clock: ClockSample,
+    /// How well the sender keeps up with writes.
+    #[serde(with = "Since::<7>")]
+    pub load: Load,
 }
 
 /// What a heartbeat says of clocks.

@@ -25,6 +25,11 @@ pub struct Settings {
     /// A turn that writes so many bytes of records leaves the rest of what is committed to the next one: a short command
     /// may write a long value anew, and many of them more than there is memory.
     pub turn_bytes_max: usize,
+    /// Bytes of values that all partitions together read ahead for entries that wait to be applied. What a
+    /// partition's next entry needs is read in any case.
+    pub prefetch_bytes_max: usize,
+    /// Bytes of committed entries that may wait to be applied on a node before flow control rejects writes.
+    pub unapplied_bytes_max: u64,
     /// Bytes of entries in one append message.
     pub append_bytes_max: u64,
     /// Append messages under way to one follower.
@@ -83,6 +88,8 @@ impl Default for Settings {
             reads_per_group_max: 4096,
             entry_bytes_max: 1 << 20,
             turn_bytes_max: 16 << 20,
+            prefetch_bytes_max: 32 << 20,
+            unapplied_bytes_max: 64 << 20,
             append_bytes_max: 1 << 20,
             append_inflight_max: 64,
             uncommitted_bytes_max: 32 << 20,

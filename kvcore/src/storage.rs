@@ -16,7 +16,7 @@ use crate::cluster::{ClusterState, ViewChange};
 use crate::codec::Since;
 use crate::configuration::Configuration;
 use crate::ids::{Generation, GroupId, LogIndex, LogPosition, ReplicaId, Term};
-use crate::partition::{PartitionState, RecordHead};
+use crate::partition::{Need, PartitionState, RowKind, RowRead};
 use crate::snapshot::{BuiltSnapshot, SnapshotManifest};
 
 /// The part of a replica's durable state that changes seldom.
@@ -181,29 +181,86 @@ pub struct Unreadable {
     pub reason: String,
 }
 
-/// What the core asks of the disk within a turn.
-pub trait Store {
-    /// Version and expiry of a key's current record in one installation of its partition.
-    ///
-    /// # Errors
-    /// [`Unreadable`] costs the node this replica's data, and nothing else.
-    fn head(
-        &self,
-        partition: PartitionId,
-        generation: Generation,
-        key: &[u8],
-    ) -> Result<Option<RecordHead>, Unreadable>;
+/// Why the store does not return a row.
+#[derive(Clone, Debug)]
+pub enum ReadError {
+    /// Only the disk knows. Nothing is wrong: the core asks for it by [`crate::Effect::Prefetch`].
+    NotInMemory,
+    /// This costs the node the replica's data, and nothing else.
+    Unreadable(Unreadable),
+}
 
-    /// What is stored under a key in one installation of its partition.
+/// Rows that a partition needs in order to apply its next entries.
+#[derive(Clone, Debug)]
+pub struct Prefetch {
+    /// What to return with the rows.
+    pub ticket: PrefetchTicket,
+    /// The rows, in the order in which they are needed. The first one must be returned.
+    pub rows: Vec<RowRead>,
+    /// Rows that are needed whole are left out once they add up to more than this, except for the first one.
+    pub bytes_max: usize,
+}
+
+/// The state of a partition of which rows are read. Nothing is written to it until they have come back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PrefetchTicket {
+    /// The partition.
+    pub partition: PartitionId,
+    /// Its current generation.
+    pub generation: Generation,
+    /// The last entry that is applied.
+    pub applied: LogIndex,
+}
+
+/// A row that was read for a [`Prefetch`], reduced by [`Need::of`]; none if there is no such row.
+pub type FetchedRow = (RowRead, Result<Option<Bytes>, Unreadable>);
+
+impl Prefetch {
+    /// Reads the rows one after another, for stores that need no more than that.
+    pub fn read_with(
+        self,
+        mut read: impl FnMut(Generation, &[u8]) -> Result<Option<Bytes>, Unreadable>,
+    ) -> Vec<FetchedRow> {
+        let (mut fetched, mut bytes) = (Vec::new(), 0);
+        for wanted in self.rows {
+            let row = read(self.ticket.generation.of(wanted.kind), &wanted.key);
+            let row = row.map(|row| row.map(|row| wanted.need.of(&row)));
+            if let (Need::Whole, Ok(Some(row))) = (wanted.need, &row) {
+                bytes += row.len();
+                if bytes > self.bytes_max && !fetched.is_empty() {
+                    continue;
+                }
+            }
+            fetched.push((wanted, row));
+        }
+        fetched
+    }
+}
+
+impl Generation {
+    /// Where this installation keeps rows of a kind.
+    #[must_use]
+    pub fn of(self, kind: RowKind) -> Self {
+        match kind {
+            RowKind::Record => self,
+            RowKind::System => self.system(),
+        }
+    }
+}
+
+/// What the core asks of the store within a turn. Reads never wait for the disk.
+pub trait Store {
+    /// What is stored under a key in one installation of its partition, reduced by [`Need::of`].
     ///
     /// # Errors
-    /// [`Unreadable`], as for [`Store::head`].
+    /// [`ReadError`].
     fn row(
         &self,
         partition: PartitionId,
         generation: Generation,
         key: &[u8],
-    ) -> Result<Option<Bytes>, Unreadable>;
+        need: Need,
+    ) -> Result<Option<Bytes>, ReadError>;
 
     /// Writes a batch, without waiting for it to be durable.
     ///

@@ -186,6 +186,8 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         | Event::RenewLease { .. }
         | Event::Synced { .. }
         | Event::EntriesFetched { .. }
+        | Event::Prefetched { .. }
+        | Event::StorePressure(_)
         | Event::SnapshotBuilt { .. }
         | Event::SnapshotProgress { .. }
         | Event::SnapshotTaken { .. }

@@ -48,7 +48,7 @@ use crate::view::ViewHandle;
 use crate::view_keeper::{ViewKeeper, ViewSource, epoch_watch};
 use crate::watch::Watches;
 use credentials::keep_credentials;
-use housekeeping::{keep_house, share_rate_limits, watch_disk};
+use housekeeping::{keep_house, share_rate_limits, watch_disk, watch_pressure};
 use storage::{Database, DiskGuard, OpenError, StorageSettings};
 
 /// Time to give leaderships away before the node stops all the same.
@@ -316,6 +316,7 @@ impl Node {
         tasks.spawn(registrar.run());
         tasks.spawn(keeper.run());
         tasks.spawn(watch_disk(Arc::clone(&disk), database.clone(), core.clone()));
+        tasks.spawn(watch_pressure(database.clone(), core.clone()));
         let repairer = Repairer {
             view: local.view().clone(),
             groups: groups.clone(),

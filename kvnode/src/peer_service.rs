@@ -204,7 +204,7 @@ fn value(stored: Stored) -> PeerAnswer {
 fn refusal(error: RequestError) -> PeerRefusal {
     match error {
         RequestError::NotInitialised => PeerRefusal::NotInitialised,
-        RequestError::Overloaded => PeerRefusal::Overloaded,
+        RequestError::Overloaded | RequestError::Throttled(_) => PeerRefusal::Overloaded,
         RequestError::OutcomeUnknown => PeerRefusal::OutcomeUnknown,
         RequestError::NoLeader { .. } | RequestError::NoClusterLeader => PeerRefusal::Expired,
         RequestError::DiskFull => PeerRefusal::DiskFull,

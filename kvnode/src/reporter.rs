@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use futures_util::future::join_all;
@@ -11,7 +11,7 @@ use kvcore::group::GroupSummary;
 use kvcore::message::DiskRoom;
 use kvcore::{GroupId, Level};
 use placement::{NodeId, PartitionId};
-use storage::{Compression, Database, DiskGuard};
+use storage::{CountedReplica, Database, DiskGuard};
 
 use crate::alarms::Alarms;
 use crate::clock;
@@ -24,8 +24,6 @@ use crate::view::View;
 
 /// Samples of requests that rates are taken from: one per second of housekeeping.
 const SAMPLES_MAX: usize = 10;
-/// How well records are compressed is looked at this rarely: every file has to be asked.
-const COMPRESSION_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// Makes reports of this node, and asks the others for theirs. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -33,7 +31,6 @@ pub struct Reporter {
     parts: ReporterParts,
     summaries: Arc<ArcSwap<Vec<GroupSummary>>>,
     samples: Arc<Mutex<VecDeque<Sample>>>,
-    compression: Arc<Mutex<Option<(Instant, Compression)>>>,
 }
 
 /// Where a node looks to report.
@@ -57,12 +54,7 @@ struct Sample {
 
 impl Reporter {
     pub(crate) fn new(parts: ReporterParts) -> Self {
-        Self {
-            parts,
-            summaries: Arc::default(),
-            samples: Arc::default(),
-            compression: Arc::default(),
-        }
+        Self { parts, summaries: Arc::default(), samples: Arc::default() }
     }
 
     pub(crate) fn parts(&self) -> &ReporterParts {
@@ -179,46 +171,24 @@ impl Reporter {
 
     /// The replicas of partitions, and the bytes of all their records in files.
     fn replicas(&self, summaries: &[GroupSummary], level: Level) -> (Vec<ReplicaReport>, u64) {
-        let database = &self.parts.database;
         let rates = self.rates();
-        let local: Vec<_> = summaries
+        let mut local: Vec<_> = summaries
             .iter()
             .filter_map(|summary| Some((summary.group.partition()?, summary)))
             .collect();
-        let totals = database.data_totals();
-        let compression = self.compression();
-        let on_disk = local.iter().map(|(partition, summary)| {
-            database.partition_stats(*partition, summary.generation).bytes_on_disk
+        local.sort_by_key(|(partition, _)| *partition);
+        let counted = local.iter().map(|&(partition, summary)| CountedReplica {
+            partition,
+            generation: summary.generation,
+            version: summary.state.version,
         });
-        let on_disk: Vec<u64> = on_disk.collect();
-        let in_files = on_disk.iter().map(|bytes| compression.expand(*bytes));
-        // A partition's part of what is in memory goes by its part of all writes.
-        let writes = local.iter().map(|(_, summary)| summary.state.version.get());
-        let in_memory = shares(totals.memory_bytes, &writes.collect::<Vec<_>>());
-        let bytes: Vec<u64> = in_files.zip(in_memory).map(|(one, other)| one + other).collect();
-        let keys = shares(totals.keys, &bytes);
-        let replicas =
-            local.iter().zip(bytes).zip(keys).map(|(((partition, summary), bytes), keys)| {
-                let (millireads, milliwrites) = rates.get(partition).copied().unwrap_or_default();
-                let raft = RaftReport::of(summary, level);
-                ReplicaReport { partition: *partition, raft, keys, bytes, millireads, milliwrites }
-            });
-        let mut replicas: Vec<_> = replicas.collect();
-        replicas.sort_by_key(|replica| replica.partition);
-        (replicas, on_disk.iter().sum())
-    }
-
-    /// How well records are compressed, as of a while ago at most.
-    fn compression(&self) -> Compression {
-        let mut known = self.compression.lock().unwrap_or_else(PoisonError::into_inner);
-        match *known {
-            Some((at, compression)) if at.elapsed() < COMPRESSION_AGE_MAX => compression,
-            Some(_) | None => {
-                let compression = self.parts.database.compression();
-                *known = Some((Instant::now(), compression));
-                compression
-            }
-        }
+        let sizes = self.parts.database.replica_sizes(&counted.collect::<Vec<_>>());
+        let replicas = local.iter().zip(&sizes).map(|(&(partition, summary), size)| {
+            let (millireads, milliwrites) = rates.get(&partition).copied().unwrap_or_default();
+            let (raft, keys, bytes) = (RaftReport::of(summary, level), size.keys, size.bytes);
+            ReplicaReport { partition, raft, keys, bytes, millireads, milliwrites }
+        });
+        (replicas.collect(), sizes.iter().map(|size| size.bytes_on_disk).sum())
     }
 
     /// Thousandths of reads and of writes per second, by partition.
@@ -250,29 +220,11 @@ fn rates_between(first: &Sample, last: &Sample) -> BTreeMap<PartitionId, (u64, u
     last.counts.iter().map(of).collect()
 }
 
-/// Divides a total in proportion to some weights.
-fn shares(total: u64, weights: &[u64]) -> Vec<u64> {
-    let sum: u128 = weights.iter().map(|weight| u128::from(*weight)).sum();
-    let share = |weight: &u64| match sum {
-        0 => 0,
-        sum => u64::try_from(u128::from(total) * u128::from(*weight) / sum).unwrap_or(u64::MAX),
-    };
-    weights.iter().map(share).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use super::*;
-
-    #[test]
-    fn totals_are_divided_by_weight_and_nothing_is_invented() {
-        assert_eq!(shares(100, &[1, 3, 0]), [25, 75, 0]);
-        assert_eq!(shares(100, &[0, 0]), [0, 0]);
-        assert_eq!(shares(u64::MAX, &[u64::MAX, u64::MAX]), [u64::MAX / 2; 2]);
-        assert!(shares(10, &[]).is_empty());
-    }
 
     #[test]
     fn rates_are_those_between_the_samples_and_never_negative() {

@@ -1,6 +1,8 @@
 //! Table files with a damaged block. RocksDB takes no write after a compaction that met one: none begins by itself
 //! until the file is gone, which it is when the data in it was taken anew. The node remembers the file when it starts
 //! again.
+//!
+//! Ordinary compactions do not read blob files. [`super::blobs`] checks those before they are rewritten.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -22,6 +24,11 @@ impl Database {
         if damaged.insert(file_name(file).to_owned()) {
             remember(self.path(), file);
         }
+    }
+
+    /// Whether a damaged table file is on record, and compactions are off for that reason.
+    pub(super) fn has_damage(&self) -> bool {
+        !self.inner.damaged.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
     }
 
     /// The damaged files that are still there. Without any, compactions go on.

@@ -5,9 +5,9 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use kvcore::Generation;
 use kvcore::partition::system::Due;
-use kvcore::partition::{PartitionDigest, PartitionDigestBuilder, PartitionState, Record};
+use kvcore::partition::{Need, PartitionDigest, PartitionDigestBuilder, PartitionState, Record};
 use placement::{PartitionBits, PartitionId};
-use rocksdb::{DBPinnableSlice, ErrorKind, Range, ReadOptions};
+use rocksdb::{ErrorKind, ReadOptions};
 
 use super::database::Database;
 use super::error::StorageError;
@@ -26,11 +26,12 @@ pub enum CacheAnswer {
     NotInMemory,
 }
 
-/// How much there is of an installation of a partition, roughly.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PartitionStats {
-    /// Bytes in files on disk; what is still in memtables is not counted.
-    pub bytes_on_disk: u64,
+/// Where a read may look.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Tier {
+    /// In memtables and caches; it neither reads nor opens a file.
+    Memory,
+    Disk,
 }
 
 impl Database {
@@ -44,15 +45,9 @@ impl Database {
         generation: Generation,
         key: &[u8],
     ) -> Result<CacheAnswer, StorageError> {
-        let key = keys::data(partition, generation, key);
-        let data = self.family(Family::Data);
-        match self.inner.db.get_pinned_cf_opt(data, key, &self.inner.read_cached) {
-            Ok(record) => {
-                Ok(CacheAnswer::Hit(record.map(|record| Bytes::copy_from_slice(&record))))
-            }
-            Err(error) if error.kind() == ErrorKind::Incomplete => Ok(CacheAnswer::NotInMemory),
-            Err(error) => Err(StorageError::engine("reading a record")(error)),
-        }
+        let found =
+            self.lookup(partition, generation, key, Tier::Memory, Bytes::copy_from_slice)?;
+        Ok(found.map_or(CacheAnswer::NotInMemory, CacheAnswer::Hit))
     }
 
     /// A key's stored record. May wait for the disk.
@@ -65,8 +60,21 @@ impl Database {
         generation: Generation,
         key: &[u8],
     ) -> Result<Option<Bytes>, StorageError> {
-        let record = self.get_record(&keys::data(partition, generation, key))?;
-        Ok(record.map(|record| Bytes::copy_from_slice(&record)))
+        self.get_part(partition, generation, key, Need::Whole)
+    }
+
+    /// As [`Database::get`], but returns only what is needed of the record.
+    ///
+    /// # Errors
+    /// [`StorageError`] when the record cannot be read.
+    pub fn get_part(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        key: &[u8],
+        need: Need,
+    ) -> Result<Option<Bytes>, StorageError> {
+        Ok(self.lookup(partition, generation, key, Tier::Disk, |row| need.of(row))?.flatten())
     }
 
     /// How many bytes a key's stored record has, 0 if the key is absent; none if only the disk knows and `may_wait` is
@@ -81,23 +89,31 @@ impl Database {
         key: &[u8],
         may_wait: bool,
     ) -> Result<Option<usize>, StorageError> {
-        let key = keys::data(partition, generation, key);
-        let options = if may_wait { &self.inner.read } else { &self.inner.read_cached };
-        match self.inner.db.get_pinned_cf_opt(self.family(Family::Data), key, options) {
-            Ok(record) => Ok(Some(record.map_or(0, |record| record.len()))),
-            Err(error) if !may_wait && error.kind() == ErrorKind::Incomplete => Ok(None),
-            Err(error) => Err(StorageError::engine("reading a record")(error)),
-        }
+        let tier = if may_wait { Tier::Disk } else { Tier::Memory };
+        let found = self.lookup(partition, generation, key, tier, <[u8]>::len)?;
+        Ok(found.map(Option::unwrap_or_default))
     }
 
-    pub(super) fn get_record(
+    /// Shows a row to `take`. The outer option is none if only the disk knows and the read may not look there, the inner
+    /// one if there is no such row.
+    pub(super) fn lookup<T>(
         &self,
-        stored_key: &[u8],
-    ) -> Result<Option<DBPinnableSlice<'_>>, StorageError> {
-        self.inner
-            .db
-            .get_pinned_cf_opt(self.family(Family::Data), stored_key, &self.inner.read)
-            .map_err(StorageError::engine("reading a record"))
+        partition: PartitionId,
+        generation: Generation,
+        key: &[u8],
+        tier: Tier,
+        take: impl FnOnce(&[u8]) -> T,
+    ) -> Result<Option<Option<T>>, StorageError> {
+        let key = keys::data(partition, generation, key);
+        let options = match tier {
+            Tier::Memory => &self.inner.read_cached,
+            Tier::Disk => &self.inner.read,
+        };
+        match self.inner.db.get_pinned_cf_opt(self.family(Family::Data), key, options) {
+            Ok(row) => Ok(Some(row.map(|row| take(&row)))),
+            Err(error) if tier == Tier::Memory && error.kind() == ErrorKind::Incomplete => Ok(None),
+            Err(error) => Err(StorageError::engine("reading a record")(error)),
+        }
     }
 
     /// What expires in one installation between two times, in unix milliseconds, both included: rows of the index, the
@@ -113,10 +129,10 @@ impl Database {
         rows_max: usize,
     ) -> Result<(Vec<Bytes>, u64), StorageError> {
         let generation = generation.system();
-        let (from, _) = Due::range(from_ms, through_ms);
+        let (from, to) = Due::range(from_ms, u64::MAX);
         let range = KeyRange {
             from: keys::data(partition, generation, &from),
-            ..keys::data_range(partition, generation)
+            to: keys::data(partition, generation, &to),
         };
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(range.from);
@@ -136,21 +152,6 @@ impl Database {
         }
         iterator.status().map_err(StorageError::engine("looking for what has expired"))?;
         Ok((due, next_ms))
-    }
-
-    /// How much there is of one installation of a partition.
-    #[must_use]
-    pub fn partition_stats(
-        &self,
-        partition: PartitionId,
-        generation: Generation,
-    ) -> PartitionStats {
-        let range = keys::data_range(partition, generation);
-        let sizes = self.inner.db.get_approximate_sizes_cf(
-            self.family(Family::Data),
-            &[Range::new(&range.from, &range.to)],
-        );
-        PartitionStats { bytes_on_disk: sizes.first().copied().unwrap_or(0) }
     }
 }
 

@@ -9,7 +9,10 @@ use std::time::{Duration, Instant};
 use kvcore::storage::Boot;
 use rocksdb::{ColumnFamily, DB, ReadOptions, ReadTier, WriteOptions};
 
+use super::blobs::Blobs;
 use super::boot;
+use super::census::Census;
+use super::compaction;
 use super::damage;
 use super::error::{Damage, OpenError, StorageError, is_in_the_data};
 use super::fatal::store_failed;
@@ -51,6 +54,9 @@ pub(super) struct Inner {
     syncing: Mutex<()>,
     /// Ranges that were deleted and whose space is still to be given back.
     pub(super) to_reclaim: Mutex<Vec<Deleted>>,
+    pub(super) compactions: compaction::Shared,
+    pub(super) blobs: Blobs,
+    pub(super) census: Mutex<Census>,
     /// Names of table files with a damaged block.
     pub(super) damaged: Mutex<BTreeSet<String>>,
     pub(super) directory: Directory,
@@ -132,10 +138,14 @@ impl Database {
                 marking: Mutex::new(()),
                 syncing: Mutex::new(()),
                 to_reclaim: Mutex::default(),
+                compactions: compaction::Shared::default(),
+                blobs: Blobs::new(directory.level()),
+                census: Mutex::default(),
                 damaged: Mutex::new(known_damage.clone()),
                 directory,
             }),
         };
+        database.measure_blobs();
         let mut boot = boot::collect(&database).map_err(bad_value)?;
         if boot.view.is_none() {
             // The core will be given the accepted view instead.
@@ -238,14 +248,15 @@ fn open_engine(
 ) -> Result<DB, OpenError> {
     let (path, store) = (&directory.path, directory.store());
     let io = |source| OpenError::Io { what: "opening data directory", path: path.clone(), source };
+    let level = directory.level();
     let open = || {
         let mut options = options::database(settings, directory.fresh)?;
         trash::postpone_deletions(&mut options)?;
-        DB::open_cf_descriptors(&options, &store, options::families(settings, compacts)?)
+        DB::open_cf_descriptors(&options, &store, options::families(settings, compacts, level)?)
     };
     let inspect = || {
         let (options, families) =
-            (options::database(settings, false)?, options::families(settings, false)?);
+            (options::database(settings, false)?, options::families(settings, false, level)?);
         DB::open_cf_descriptors_read_only(&options, &store, families, false)
     };
     let refusal = |source| match is_in_the_data(&source) {

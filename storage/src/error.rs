@@ -77,6 +77,12 @@ impl StorageError {
         is_out_of_space(self)
     }
 
+    /// Whether a read gave up at its deadline. Nothing is wrong with the data then.
+    #[must_use]
+    pub fn is_timeout(&self) -> bool {
+        matches!(self, Self::Engine { source, .. } if source.kind() == ErrorKind::TimedOut)
+    }
+
     /// Whether RocksDB refuses because the log could not be written before, by another thread.
     pub(super) fn is_of_an_earlier_one(&self) -> bool {
         chain(self).contains("Writer has previous error")

@@ -27,11 +27,10 @@ impl ReadPoint {
             from: keys::data(partition, generation, &from),
             to: keys::data(partition, generation, &to),
         };
-        let mut iterator = self.browse(Family::Data);
-        iterator.seek(&range.from);
+        let mut iterator = self.browse(range, None);
         let mut events = Vec::new();
         while events.len() < events_max
-            && let Some((key, value)) = iterator.item().filter(|(key, _)| *key < &range.to[..])
+            && let Some((key, value)) = iterator.item()
         {
             let value = Bytes::copy_from_slice(value);
             let event = KeyEvent::parse(&key[DATA_PREFIX_BYTES..], &value);

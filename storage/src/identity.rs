@@ -229,6 +229,11 @@ impl Directory {
         Ok(())
     }
 
+    /// The feature level that the directory is marked with.
+    pub(super) fn level(&self) -> Level {
+        *self.level.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// RocksDB's own directory.
     pub(super) fn store(&self) -> PathBuf {
         self.path.join(STORE)

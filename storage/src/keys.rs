@@ -123,6 +123,27 @@ pub fn data_successor(partition: PartitionId, generation: Generation) -> [u8; DA
     data_prefix(partition, Generation(next.unwrap_or(0)))
 }
 
+/// All rows of all installations of the partitions from `first` to `last`.
+#[must_use]
+pub fn partitions_range(first: PartitionId, last: PartitionId) -> KeyRange {
+    KeyRange {
+        from: data_prefix(first, Generation(0)).to_vec(),
+        to: data_successor(last, Generation(u64::MAX)).to_vec(),
+    }
+}
+
+/// All keys of any column family.
+#[must_use]
+pub fn everything() -> KeyRange {
+    KeyRange { from: vec![0], to: DATA_END.to_vec() }
+}
+
+/// `meta`: the records of all replicas.
+#[must_use]
+pub fn replicas() -> KeyRange {
+    KeyRange { from: vec![TAG_REPLICA], to: vec![TAG_REPLICA + 1] }
+}
+
 /// After all records: there are at most 65536 partitions.
 pub const DATA_END: [u8; DATA_PREFIX_BYTES] = [0xff; DATA_PREFIX_BYTES];
 

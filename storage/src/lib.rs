@@ -10,8 +10,11 @@
 //!
 //! It knows nothing of Raft beyond the bytes of entries, and decides nothing.
 
+mod blobs;
 mod boot;
+mod census;
 pub mod codec;
+mod compaction;
 mod damage;
 mod data;
 mod database;
@@ -27,6 +30,7 @@ mod no_room;
 mod options;
 mod outdated;
 mod page;
+mod pressure;
 mod read_point;
 pub mod snapshot;
 mod stats;
@@ -37,7 +41,9 @@ mod synced;
 mod trash;
 mod wal;
 
-pub use data::{CacheAnswer, PartitionStats};
+pub use census::{CountedReplica, ReplicaSize};
+pub use compaction::{CompactionProgress, Compactor};
+pub use data::CacheAnswer;
 pub use database::Database;
 pub use error::chain;
 pub use error::{Damage, OpenError, StorageError, ValueError};
@@ -45,9 +51,8 @@ pub use fatal::{EXIT_STORE_FAILED, exit, store_failed};
 pub use guard::{DiskGuard, DiskSpace};
 pub use identity::{AcceptError, Identity};
 pub use options::StorageSettings;
-pub use page::{Page, PageRecord, PageRequest, Pages};
+pub use page::{Page, PageRecord, PageRequest};
 pub use read_point::ReadPoint;
-pub use stats::{Compression, DataTotals};
 pub use store::StoreHandle;
 pub use sync::{SyncThread, SyncWatch};
 pub use wal::WalDamage;

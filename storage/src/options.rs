@@ -1,17 +1,17 @@
 //! How RocksDB is set up, with the reason for each choice.
 //!
-//! Memory is bounded: the block cache (index and filter blocks included) by `block_cache_bytes`, the
-//! memtables together by `memtable_bytes`; RocksDB starts flushing at 7/8 of the latter and may pass
-//! it for as long as a flush takes, at the very most up to the sum over the column families of
-//! memtable size times number. Scans and copies use a few MiB each beyond that.
+//! Memory is bounded: the block cache (indexes, filters and blobs included) by `block_cache_bytes`, the
+//! memtables together by `memtable_bytes`. Memtables exceed that limit while flushes are behind, until
+//! flow control rejects writes (see [`super::pressure`]). Scans and snapshots use a few MiB each.
 
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use kvcore::Level;
 use rand::Rng;
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType, DBRecoveryMode, Options,
-    WriteOptions,
+    BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamilyDescriptor, DBCompressionType,
+    DBRecoveryMode, Options, WriteOptions,
 };
 
 use super::keys::{self, Family};
@@ -28,6 +28,8 @@ pub struct StorageSettings {
     pub wal_bytes_max: u64,
     /// Threads for flushes and compactions.
     pub background_jobs: i32,
+    /// Bytes per second that flushes and compactions may write; 0 for no limit.
+    pub compaction_bytes_per_second: u64,
     /// Files of the store kept open.
     pub open_files_max: i32,
     /// Bytes after which a chunk of a snapshot is full; one record more may fit in.
@@ -45,6 +47,7 @@ impl Default for StorageSettings {
             memtable_bytes: 256 << 20,
             wal_bytes_max: 384 << 20,
             background_jobs: 2,
+            compaction_bytes_per_second: 0,
             open_files_max: 4096,
             snapshot_chunk_bytes: 1 << 20,
             install_file_bytes: 32 << 20,
@@ -56,10 +59,17 @@ impl Default for StorageSettings {
 /// Size of the files that compactions write.
 const FILE_BYTES: u64 = 32 << 20;
 
-/// Files in level 0 that slow writes down, and that stop them. Both far above RocksDB's defaults:
-/// a stalled write stalls every group of the node, heartbeats included.
-const LEVEL0_SLOWDOWN: i32 = 40;
-const LEVEL0_STOP: i32 = 80;
+/// Size of the level that level 0 is compacted into.
+pub(super) const BASE_LEVEL_BYTES: u64 = 8 * FILE_BYTES;
+/// Records of at least this size go to blob files, which ordinary compactions do not rewrite.
+const BLOB_BYTES_MIN: u64 = 4 << 10;
+
+/// The limits at which RocksDB stalls writes. A stalled write stalls every group of the node, heartbeats
+/// included, so they are twice those of flow control.
+pub(super) const LEVEL0_SLOWDOWN: i32 = 80;
+const LEVEL0_STOP: i32 = 120;
+pub(super) const MEMTABLES_MAX: i32 = 64;
+pub(super) const PENDING_COMPACTION_SLOWDOWN: u64 = 256 << 30;
 
 /// Options of the database as a whole.
 ///
@@ -85,9 +95,16 @@ pub(super) fn database(
     // is recorded, so replay brings all of them to one point; atomic flushes would write `meta` and
     // `data` out each time `log` fills.
     options.set_atomic_flush(false);
-    // Two cores, shared with everything else.
+    // RocksDB gives a quarter of them, at least one, to flushes.
     options.set_max_background_jobs(settings.background_jobs);
     options.set_max_subcompactions(1);
+    if settings.compaction_bytes_per_second > 0 {
+        const REFILL_MICROSECONDS: i64 = 100_000;
+        /// Compactions go before flushes once in so many times.
+        const FAIRNESS: i32 = 10;
+        let rate = i64::try_from(settings.compaction_bytes_per_second).unwrap_or(i64::MAX);
+        options.set_ratelimiter(rate, REFILL_MICROSECONDS, FAIRNESS);
+    }
     options.set_max_open_files(settings.open_files_max);
     options.set_db_write_buffer_size(settings.memtable_bytes);
     options.set_max_total_wal_size(settings.wal_bytes_max);
@@ -109,21 +126,23 @@ pub(super) fn database(
     Ok(options)
 }
 
-/// The column families with their options. `compacts` says whether compactions begin by themselves.
+/// The column families with their options. `compacts` says whether compactions begin by themselves,
+/// `level` is the feature level of the data directory.
 ///
 /// # Errors
 /// RocksDB's, when it does not know an option that is set by name.
 pub(super) fn families(
     settings: &StorageSettings,
     compacts: bool,
+    level: Level,
 ) -> Result<Vec<ColumnFamilyDescriptor>, rocksdb::Error> {
     let cache = Cache::new_lru_cache(settings.block_cache_bytes);
-    let memtables = MemtableShare::draw();
+    let memtables = MemtableShare::draw(settings.memtable_bytes);
     Family::ALL
         .into_iter()
         .map(|family| {
             let options = match family {
-                Family::Data => data(&cache, memtables),
+                Family::Data => data(&cache, memtables, level),
                 Family::Log => log(&cache, memtables),
                 Family::Meta => meta(&cache, memtables),
             };
@@ -139,22 +158,26 @@ pub(super) fn families(
 /// would be left that does not.
 #[derive(Clone, Copy)]
 struct MemtableShare {
-    percent: usize,
+    bytes: usize,
 }
 
 impl MemtableShare {
     const PERCENT: std::ops::RangeInclusive<usize> = 60..=100;
+    /// Smaller memtables make too many files, larger ones take long to search and to flush.
+    const ALL_BYTES: std::ops::RangeInclusive<usize> = (16 << 20)..=(1 << 30);
 
-    fn draw() -> Self {
-        Self { percent: rand::rng().random_range(Self::PERCENT) }
+    fn draw(memtable_bytes: usize) -> Self {
+        let all = memtable_bytes.clamp(*Self::ALL_BYTES.start(), *Self::ALL_BYTES.end());
+        Self { bytes: all / 100 * rand::rng().random_range(Self::PERCENT) }
     }
 
-    fn of(self, bytes: usize) -> usize {
-        bytes / 100 * self.percent
+    /// The size of a memtable of which so many fit into the memory of all.
+    fn one_in(self, count: usize) -> usize {
+        self.bytes / count
     }
 }
 
-fn data(cache: &Cache, memtables: MemtableShare) -> Result<Options, rocksdb::Error> {
+fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options, rocksdb::Error> {
     // Neighbours are keys of one partition's generation.
     let mut options = common(&table(Some(cache), true), Some(keys::DATA_PREFIX_BYTES))?;
     // Below level 0 no file holds records of two installations: one that is swept goes with its
@@ -164,10 +187,19 @@ fn data(cache: &Cache, memtables: MemtableShare) -> Result<Options, rocksdb::Err
         "sst_partitioner_factory={{id=SstPartitionerFixedPrefixFactory;length={}}}",
         keys::DATA_PREFIX_BYTES
     ))?;
-    options.set_write_buffer_size(memtables.of(64 << 20));
-    options.set_max_write_buffer_number(4);
+    options.set_write_buffer_size(memtables.one_in(4));
     // lz4 costs less than the reads it saves.
     options.set_compression_type(DBCompressionType::Lz4);
+    // A file in which half of some 512 neighbouring keys are tombstones is compacted at once, level by
+    // level: every listing of that range would walk over them.
+    options.add_compact_on_deletion_collector_factory(512, 256, 0.5);
+    // Blob garbage collection stays off: RocksDB would move the oldest blobs in every compaction, whether
+    // their files hold garbage or not. `compaction` runs it when they do.
+    options.set_enable_blob_files(level >= Level::SEVENTH);
+    options.set_min_blob_size(BLOB_BYTES_MIN);
+    options.set_blob_file_size(2 * FILE_BYTES);
+    options.set_blob_compression_type(DBCompressionType::Lz4);
+    options.set_blob_cache(cache);
     // No prefix extractor: (partition, generation) is in every file that a read of it looks at, so
     // a filter on it would say yes always; scans bound their iterators instead.
     Ok(options)
@@ -177,9 +209,8 @@ fn log(cache: &Cache, memtables: MemtableShare) -> Result<Options, rocksdb::Erro
     // Neighbours are entries of one group.
     let mut options = common(&table(Some(cache), false), Some(keys::LOG_GROUP_BYTES))?;
     // Entries die young: with two memtables merged per flush, most are gone before they reach disk.
-    options.set_write_buffer_size(memtables.of(32 << 20));
+    options.set_write_buffer_size(memtables.one_in(8));
     options.set_min_write_buffer_number_to_merge(2);
-    options.set_max_write_buffer_number(6);
     // Level, not FIFO: FIFO drops files by size, whether their entries are still needed or not.
     // Not compressed: what lives for seconds is not worth the work.
     options.set_compression_type(DBCompressionType::None);
@@ -190,8 +221,7 @@ fn meta(cache: &Cache, memtables: MemtableShare) -> Result<Options, rocksdb::Err
     // Neighbours are the versions of one key.
     let mut options = common(&table(Some(cache), false), Some(keys::META_GROUP_KEY_BYTES))?;
     // A few keys per group, overwritten at every turn: a flush writes one of each.
-    options.set_write_buffer_size(memtables.of(16 << 20));
-    options.set_max_write_buffer_number(4);
+    options.set_write_buffer_size(memtables.one_in(16));
     options.set_compression_type(DBCompressionType::None);
     Ok(options)
 }
@@ -208,29 +238,38 @@ fn common(table: &BlockBasedOptions, neighbours: Option<usize>) -> Result<Option
     }
     options.set_block_based_table_factory(table);
     options.set_target_file_size_base(FILE_BYTES);
-    options.set_max_bytes_for_level_base(8 * FILE_BYTES);
+    options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES);
     // Keeps the waste of obsolete versions near a tenth of the live data.
     options.set_level_compaction_dynamic_level_bytes(true);
     options.set_level_zero_file_num_compaction_trigger(4);
     options.set_level_zero_slowdown_writes_trigger(LEVEL0_SLOWDOWN);
     options.set_level_zero_stop_writes_trigger(LEVEL0_STOP);
+    options.set_max_write_buffer_number(MEMTABLES_MAX);
+    options.set_soft_pending_compaction_bytes_limit(PENDING_COMPACTION_SLOWDOWN as usize);
+    options.set_hard_pending_compaction_bytes_limit(2 * PENDING_COMPACTION_SLOWDOWN as usize);
     Ok(options)
 }
 
 fn table(cache: Option<&Cache>, filter: bool) -> BlockBasedOptions {
     let mut table = BlockBasedOptions::default();
-    // A point read decompresses one block; 16 KiB balances that against the size of the index.
-    table.set_block_size(16 << 10);
+    // A point read decompresses one block; 8 KiB balances that against the size of the index.
+    table.set_block_size(8 << 10);
     table.set_format_version(6);
     if filter {
         // One in a hundred reads of an absent key looks into a file.
         table.set_bloom_filter(10.0, false);
+        // Index and filter are read in blocks of 4 KiB through a small top level, which is pinned. Whole
+        // ones take hundreds of KiB for each file, and would be read again after every eviction.
+        table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        table.set_partition_filters(true);
+        table.set_metadata_block_size(4 << 10);
+        table.set_pin_top_level_index_and_filter(true);
     }
     if let Some(cache) = cache {
         table.set_block_cache(cache);
         // Indexes and filters count against the cache: memory does not grow with the data.
         table.set_cache_index_and_filter_blocks(true);
-        table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+        table.set_pin_l0_filter_and_index_blocks_in_cache(!filter);
     }
     table
 }

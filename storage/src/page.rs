@@ -1,10 +1,11 @@
 //! Pages of records in key order.
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use kvcore::Generation;
 use kvcore::partition::RecordHead;
 use placement::PartitionId;
-use rocksdb::DBRawIterator;
 
 use super::error::StorageError;
 use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
@@ -23,6 +24,8 @@ pub struct PageRequest<'a> {
     pub bytes_max: usize,
     /// Longer records are named, but left out.
     pub record_bytes_max: usize,
+    /// When to give up, with an error for which [`StorageError::is_timeout`] holds.
+    pub deadline: Instant,
 }
 
 /// A page of records.
@@ -45,34 +48,13 @@ pub struct PageRecord {
     pub record: Option<Bytes>,
 }
 
-/// Reads pages of several partitions, one after the other, at one point of the store.
-pub struct Pages<'a> {
-    point: &'a ReadPoint,
-    /// One for all: to make an iterator costs several times what it does to find a key.
-    iterator: DBRawIterator<'a>,
-}
-
-impl std::fmt::Debug for Pages<'_> {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        formatter.write_str("Pages")
-    }
-}
-
 impl ReadPoint {
-    /// Begins to read pages.
-    #[must_use]
-    pub fn pages(&self) -> Pages<'_> {
-        Pages { point: self, iterator: self.browse(Family::Data) }
-    }
-}
-
-impl Pages<'_> {
     /// Records of one installation in key order. May wait for the disk.
     ///
     /// # Errors
     /// [`StorageError`] when they cannot be read.
     pub fn page(
-        &mut self,
+        &self,
         partition: PartitionId,
         generation: Generation,
         request: PageRequest<'_>,
@@ -81,11 +63,10 @@ impl Pages<'_> {
         if range.from >= range.to {
             return Ok(Page::default());
         }
-        let iterator = &mut self.iterator;
-        iterator.seek(&range.from);
+        let mut iterator = self.browse(range, Some(request.deadline));
         let mut page = Page::default();
         let mut bytes = 0;
-        while let Some((key, record)) = iterator.item().filter(|(key, _)| *key < &range.to[..]) {
+        while let Some((key, record)) = iterator.item() {
             if page.records.len() >= request.records_max || bytes >= request.bytes_max {
                 page.more = true;
                 return Ok(page);
@@ -100,7 +81,7 @@ impl Pages<'_> {
             page.records.push(PageRecord { key, head, record });
             iterator.next();
         }
-        self.point.check_end(iterator, "reading a page of records")?;
+        self.check_end(&iterator, "reading a page of records")?;
         Ok(page)
     }
 }

@@ -5,6 +5,7 @@
 //! `unsafe` code.
 
 use std::sync::atomic::Ordering;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use kvcore::storage::{Progress, ReplicaRecord};
@@ -15,7 +16,7 @@ use rocksdb::{DBRawIterator, ReadOptions, Snapshot};
 use super::codec;
 use super::database::Database;
 use super::error::StorageError;
-use super::keys::{self, Family, KeyRange};
+use super::keys::{self, Family, KeyRange, MetaKey};
 
 /// The store as it was at one point of its history. Holding one keeps old versions on disk, so it
 /// is held for one scan and dropped.
@@ -76,6 +77,22 @@ impl ReadPoint {
         }
     }
 
+    /// The partitions that have a replica here, each with its current generation, as far as they can be read.
+    pub(super) fn generations(&self) -> Vec<(PartitionId, Generation)> {
+        let mut found = Vec::new();
+        let mut replicas = self.scan(Family::Meta, keys::replicas());
+        while let Some((key, value)) = replicas.item() {
+            if let Some(MetaKey::Replica(group)) = keys::parse_meta(key)
+                && let Some(partition) = group.partition()
+                && let Ok(ReplicaRecord { generation, .. }) = codec::decode(key, value)
+            {
+                found.push((partition, generation));
+            }
+            replicas.next();
+        }
+        found
+    }
+
     fn get_meta(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         self.snapshot
             .get_cf(self.database.family(Family::Meta), key)
@@ -90,9 +107,18 @@ impl ReadPoint {
         iterator
     }
 
-    /// Looks at a few rows here and there, of which others will soon be wanted.
-    pub(super) fn browse(&self, family: Family) -> DBRawIterator<'_> {
-        self.snapshot.raw_iterator_cf(self.database.family(family))
+    /// Looks at the first rows of a range, of which others will soon be wanted. Without the upper bound, the iterator
+    /// would walk over the tombstones of all partitions that follow. It fails if it needs the disk after `deadline`.
+    pub(super) fn browse(&self, range: KeyRange, deadline: Option<Instant>) -> DBRawIterator<'_> {
+        let mut options = ReadOptions::default();
+        options.set_iterate_upper_bound(range.to);
+        if let Some(deadline) = deadline {
+            set_deadline(&mut options, deadline);
+        }
+        let mut iterator =
+            self.snapshot.raw_iterator_cf_opt(self.database.family(Family::Data), options);
+        iterator.seek(range.from);
+        iterator
     }
 
     /// A key's stored record. May wait for the disk.
@@ -144,4 +170,11 @@ pub(super) fn look_options(range: KeyRange) -> ReadOptions {
     options.set_iterate_upper_bound(range.to);
     options.fill_cache(false);
     options
+}
+
+/// Makes a read fail with a timeout if it needs the disk after `deadline`. RocksDB takes the time by the wall clock.
+pub(super) fn set_deadline(options: &mut ReadOptions, deadline: Instant) {
+    let at = SystemTime::now() + deadline.saturating_duration_since(Instant::now());
+    let micros = at.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
+    options.set_deadline(u64::try_from(micros).unwrap_or(u64::MAX));
 }

@@ -1,14 +1,15 @@
 //! What RocksDB tells of itself, as metrics.
+//!
+//! RocksDB computes properties under its mutex, which writes need too. Those used here take constant time.
 
-use rocksdb::FlushOptions;
+use rocksdb::{FlushOptions, Range};
 
 use super::database::Database;
-use super::keys::Family;
+use super::keys::{self, Family, KeyRange};
 
 /// Gauges that are properties of one column family, by RocksDB's name and ours.
-const OF_A_FAMILY: [(&str, &str); 5] = [
+const OF_A_FAMILY: [(&str, &str); 4] = [
     ("rocksdb.cur-size-all-mem-tables", "ringkv_store_memtable_bytes"),
-    ("rocksdb.live-sst-files-size", "ringkv_store_file_bytes"),
     ("rocksdb.num-files-at-level0", "ringkv_store_level0_files"),
     ("rocksdb.estimate-pending-compaction-bytes", "ringkv_store_pending_compaction_bytes"),
     ("rocksdb.estimate-num-keys", "ringkv_store_keys_estimate"),
@@ -24,96 +25,53 @@ const OF_THE_STORE: [(&str, &str); 3] = [
 /// It only grows, unlike the others.
 const BACKGROUND_ERRORS: &str = "rocksdb.background-errors";
 
-/// What RocksDB knows of all records together, roughly.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DataTotals {
-    /// Number of keys.
-    pub keys: u64,
-    /// Bytes that are in memory and in no file yet.
-    pub memory_bytes: u64,
-}
-
-/// How well the records in files are compressed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Compression {
-    /// Bytes of keys and values before.
-    pub before: u64,
-    /// Bytes of blocks after.
-    pub after: u64,
-}
-
-impl Compression {
-    /// The bytes before compression of so many after it.
-    #[must_use]
-    pub fn expand(&self, bytes: u64) -> u64 {
-        match self.after {
-            0 => bytes,
-            after => {
-                let expanded = u128::from(bytes) * u128::from(self.before) / u128::from(after);
-                u64::try_from(expanded).unwrap_or(u64::MAX)
-            }
-        }
-    }
-
-    /// From RocksDB's words on all files of a family: `...; raw key size=9; raw value size=4; ...`.
-    fn parse(text: &str) -> Self {
-        let number = |name: &str| {
-            let mut fields = text.split(';').filter_map(|field| field.trim().split_once('='));
-            let value = fields.find(|(key, _)| *key == name).map(|(_, value)| value);
-            value.and_then(|value| value.parse::<u64>().ok()).unwrap_or(0)
-        };
-        Self {
-            before: number("raw key size").saturating_add(number("raw value size")),
-            after: number("data block size"),
-        }
-    }
-}
+/// Free bytes without which nothing is flushed: for the start of a new log file. A table file that does not fit is
+/// tried again.
+pub(super) const FLUSH_BYTES_MIN: u64 = 16 << 20;
 
 impl Database {
-    /// What there is of all records together; cheap. What RocksDB does not answer for counts as 0.
-    #[must_use]
-    pub fn data_totals(&self) -> DataTotals {
-        let data = self.family(Family::Data);
-        let value = |property: &str| {
-            self.inner.db.property_int_value_cf(data, property).ok().flatten().unwrap_or(0)
-        };
-        DataTotals {
-            keys: value("rocksdb.estimate-num-keys"),
-            memory_bytes: value("rocksdb.cur-size-all-mem-tables"),
-        }
+    /// A property of a column family; 0 if RocksDB does not know it.
+    pub(super) fn property(&self, family: Family, name: &str) -> u64 {
+        self.inner.db.property_int_value_cf(self.family(family), name).ok().flatten().unwrap_or(0)
+    }
+
+    /// Bytes of table files in a range, without blobs. May read the indexes of the files at its ends.
+    pub(super) fn table_bytes(&self, family: Family, range: &KeyRange) -> u64 {
+        let range = Range::new(&range.from, &range.to);
+        let sizes = self.inner.db.get_approximate_sizes_cf(self.family(family), &[range]);
+        sizes.first().copied().unwrap_or(0)
+    }
+
+    /// Bytes of all table files of a column family.
+    pub(super) fn all_table_bytes(&self, family: Family) -> u64 {
+        self.table_bytes(family, &keys::everything())
+    }
+
+    /// Bytes of a column family that wait for a flush.
+    pub(super) fn memtable_bytes(&self, family: Family) -> u64 {
+        self.property(family, "rocksdb.cur-size-all-mem-tables")
     }
 
     /// Bytes that are in memory and in the write-ahead log, and are still to be written to files.
     #[must_use]
     pub fn unflushed_bytes(&self) -> u64 {
-        let bytes = Family::ALL.into_iter().map(|family| {
-            let property = "rocksdb.cur-size-all-mem-tables";
-            let value = self.inner.db.property_int_value_cf(self.family(family), property);
-            value.ok().flatten().unwrap_or(0)
-        });
-        bytes.sum()
+        Family::ALL.into_iter().map(|family| self.memtable_bytes(family)).sum()
     }
 
     /// Writes out what memory holds if that is more than `unflushed_max` bytes: the files of the write-ahead log
     /// go with it. Where the disk has no room for that, it stays where it is: RocksDB would take no more writes.
     pub fn free_log_files(&self, unflushed_max: u64, available: u64) {
-        /// For the first bytes of a new log file; a table file that does not fit is tried again.
-        const ROOM: u64 = 16 << 20;
-        if self.unflushed_bytes() <= unflushed_max || available < ROOM {
-            return;
-        }
-        let families: Vec<_> = Family::ALL.into_iter().map(|family| self.family(family)).collect();
-        if let Err(error) = self.inner.db.flush_cfs_opt(&families, &FlushOptions::default()) {
-            tracing::debug!(%error, "cannot write out what memory holds");
+        if self.unflushed_bytes() > unflushed_max && available >= FLUSH_BYTES_MIN {
+            self.flush(&Family::ALL);
         }
     }
 
-    /// How well all records in files are compressed. It looks at every file: not for every second.
-    #[must_use]
-    pub fn compression(&self) -> Compression {
-        let data = self.family(Family::Data);
-        let told = self.inner.db.property_value_cf(data, "rocksdb.aggregated-table-properties");
-        told.ok().flatten().map(|text| Compression::parse(&text)).unwrap_or_default()
+    /// Flushes the memtables of column families and waits for that.
+    pub(super) fn flush(&self, families: &[Family]) {
+        let families: Vec<_> = families.iter().map(|family| self.family(*family)).collect();
+        if let Err(error) = self.inner.db.flush_cfs_opt(&families, &FlushOptions::default()) {
+            tracing::debug!(%error, "cannot flush the memtables");
+        }
     }
 
     /// Sets the gauges of the store; cheap enough for every second. A property that RocksDB does not
@@ -127,6 +85,13 @@ impl Database {
                 }
             }
         }
+        for family in Family::ALL {
+            let bytes = self.all_table_bytes(family) as f64;
+            metrics::gauge!("ringkv_store_file_bytes", "family" => family.name()).set(bytes);
+        }
+        let blobs = self.blob_bytes();
+        metrics::gauge!("ringkv_store_blob_bytes").set(blobs.total as f64);
+        metrics::gauge!("ringkv_store_blob_garbage_bytes").set(blobs.garbage as f64);
         let data = self.family(Family::Data);
         for (property, gauge) in OF_THE_STORE {
             if let Ok(Some(value)) = self.inner.db.property_int_value_cf(data, property) {
@@ -152,20 +117,5 @@ impl Database {
             .chain([BACKGROUND_ERRORS])
             .filter(|property| !answered(property))
             .collect()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn compression_is_read_from_rocksdb_s_words() {
-        let told = "# data blocks=2; # entries=9; raw key size=300; raw average key size=3.5; \
-                    raw value size=700; data block size=500; index block size=1; ";
-        let compression = Compression::parse(told);
-        assert_eq!(compression, Compression { before: 1000, after: 500 });
-        assert_eq!(compression.expand(40), 80);
-        assert_eq!(Compression::parse("nonsense").expand(40), 40);
     }
 }

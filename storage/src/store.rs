@@ -1,13 +1,14 @@
 //! The store as the core sees it.
 
 use bytes::Bytes;
-use kvcore::partition::RecordHead;
-use kvcore::storage::{Store, StoreError, Unreadable, WriteBatch, WriteOp};
+use kvcore::partition::Need;
+use kvcore::storage::{ReadError, Store, StoreError, Unreadable, WriteBatch, WriteOp};
 use kvcore::{Generation, GroupId, Level, LogIndex, codec};
 use placement::PartitionId;
 use rocksdb::ColumnFamily;
 
 use super::codec as stored;
+use super::data::Tier;
 use super::database::Database;
 use super::error::{StorageError, chain};
 use super::keys::{self, Family};
@@ -129,30 +130,18 @@ impl StoreHandle {
 }
 
 impl Store for StoreHandle {
-    fn head(
-        &self,
-        partition: PartitionId,
-        generation: Generation,
-        key: &[u8],
-    ) -> Result<Option<RecordHead>, Unreadable> {
-        let key = keys::data(partition, generation, key);
-        self.database
-            .get_record(&key)
-            .and_then(|record| {
-                let head = record.map(|record| RecordHead::decode(&record)).transpose();
-                head.map_err(|source| StorageError::value(Family::Data, &key, source))
-            })
-            .map_err(|error| Unreadable { reason: chain(&error) })
-    }
-
     fn row(
         &self,
         partition: PartitionId,
         generation: Generation,
         key: &[u8],
-    ) -> Result<Option<Bytes>, Unreadable> {
-        let row = self.database.get(partition, generation, key);
-        row.map_err(|error| Unreadable { reason: chain(&error) })
+        need: Need,
+    ) -> Result<Option<Bytes>, ReadError> {
+        match self.database.lookup(partition, generation, key, Tier::Memory, |row| need.of(row)) {
+            Ok(Some(row)) => Ok(row),
+            Ok(None) => Err(ReadError::NotInMemory),
+            Err(error) => Err(ReadError::Unreadable(Unreadable { reason: chain(&error) })),
+        }
     }
 
     fn write(&mut self, batch: WriteBatch) -> Result<(), StoreError> {
@@ -179,6 +168,7 @@ impl Store for StoreHandle {
             let inner = &self.database.inner;
             inner.db.write_opt(raw, &inner.write).map_err(StorageError::engine("writing a batch"))
         });
+        database.note_written(&batch);
         if attempts > 1 && written.is_ok() {
             // A full disk leaves a log file that looks torn. The mark passes it before anything in the next one is promised.
             database.sync_and_mark();

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use kvcore::{Generation, GroupId};
 use placement::PartitionId;
-use rocksdb::{BottommostLevelCompaction, CompactOptions, Range};
 
 use super::database::Database;
 use super::error::StorageError;
@@ -60,11 +59,14 @@ impl Database {
         for deleted in taken.iter_mut().filter(|deleted| deleted.has_files) {
             self.drop_files(deleted);
         }
-        taken.retain(|deleted| self.bytes_in_files(deleted) > LEFTOVER_BYTES_MAX);
+        // A small table file may be all that refers to many blobs.
+        let leftover_max = if self.has_blobs() { 0 } else { LEFTOVER_BYTES_MAX };
+        taken.retain(|deleted| self.table_bytes(deleted.family, &deleted.range) > leftover_max);
         let is_sound = self.damaged_files().is_empty();
         for joined in self.joined(taken) {
             match is_sound && !self.is_read() && go_on() {
-                true => self.compact(&joined),
+                // Of a log, whole files must not go: a later replica of its group may have written there.
+                true => self.compact(joined.family, &joined.span, None),
                 // As they were deleted: what lies between joined ranges was not.
                 false => self.to_reclaim().extend(joined.ranges),
             }
@@ -86,7 +88,7 @@ impl Database {
         self.inner.trash.empty(TRASH_PATIENCE);
     }
 
-    fn is_read(&self) -> bool {
+    pub(super) fn is_read(&self) -> bool {
         self.inner.read_points.load(Ordering::SeqCst) > 0
     }
 
@@ -99,12 +101,6 @@ impl Database {
             Ok(files_went) => deleted.has_files = !files_went,
             Err(error) => tracing::warn!(%error, "the files of deleted data cannot be removed"),
         }
-    }
-
-    fn bytes_in_files(&self, deleted: &Deleted) -> u64 {
-        let range = Range::new(&deleted.range.from, &deleted.range.to);
-        let sizes = self.inner.db.get_approximate_sizes_cf(self.family(deleted.family), &[range]);
-        sizes.first().copied().unwrap_or(0)
     }
 
     /// What to compact, so that no table file is rewritten twice.
@@ -135,21 +131,6 @@ impl Database {
     #[must_use]
     pub fn has_deleted(&self) -> bool {
         !self.to_reclaim().is_empty()
-    }
-
-    fn compact(&self, joined: &Joined) {
-        // Of a log, whole files must not go: a later replica of its group may have written there.
-        let mut options = CompactOptions::default();
-        // Automatic compactions are not held up by this one.
-        options.set_exclusive_manual_compaction(false);
-        // The deleted records are in the lowest level too; without this they would stay there.
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        self.inner.db.compact_range_cf_opt(
-            self.family(joined.family),
-            Some(&joined.span.from),
-            Some(&joined.span.to),
-            &options,
-        );
     }
 
     /// Removes the data of one installation of a partition, and what a copy into it kept; cheap. The
@@ -203,7 +184,12 @@ impl Database {
         // And only while nobody reads an older state: files go without regard to snapshots. A read
         // point that is taken after this look knows that the generation is not current.
         let is_unread = !self.is_read();
-        if is_unread {
+        // Only a compaction records which blobs became garbage, so with blobs files go only if one may be damaged.
+        let has_blobs = self.has_blobs();
+        if is_unread && (!has_blobs || self.has_damage()) {
+            if has_blobs {
+                self.rewrite_blobs_later();
+            }
             self.inner
                 .db
                 .delete_file_in_range_cf(data, from, to)

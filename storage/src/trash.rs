@@ -114,11 +114,16 @@ fn delete_all(directories: &[PathBuf], mut go_on: impl FnMut(Instant, u64) -> bo
 fn list_into(files: &mut Vec<PathBuf>, directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == EXTENSION) {
+        if is_trash(&path) {
             files.push(path);
         }
     }
     Ok(())
+}
+
+/// Whether a file waits to be deleted.
+pub(super) fn is_trash(file: &Path) -> bool {
+    file.extension().is_some_and(|extension| extension == EXTENSION)
 }
 
 /// Leaves a file to the thread that deletes, as RocksDB does with its own; it is gone under its name.

@@ -344,30 +344,14 @@ fn is_intact(bytes: &[u8]) -> bool {
 
 /// RocksDB's form of a crc32c (`util/crc32c.h`): rotated and shifted, so that sums of data that
 /// holds sums stay meaningful.
-fn masked_crc32c(bytes: &[u8]) -> [u8; 4] {
+pub(super) fn masked_crc32c(bytes: &[u8]) -> [u8; 4] {
     const MASK: u32 = 0xa282_ead8;
     crc32c(bytes).rotate_right(15).wrapping_add(MASK).to_le_bytes()
 }
 
-/// CRC-32C (Castagnoli, RFC 3720), bit-reflected, by table; only ever used on the end of the log.
+/// CRC-32C (Castagnoli, RFC 3720).
 fn crc32c(bytes: &[u8]) -> u32 {
-    const TABLE: [u32; 256] = {
-        let mut table = [0; 256];
-        let mut index = 0;
-        while index < 256 {
-            let mut value = index as u32;
-            let mut bit = 0;
-            while bit < 8 {
-                value = if value & 1 == 1 { (value >> 1) ^ 0x82f6_3b78 } else { value >> 1 };
-                bit += 1;
-            }
-            table[index] = value;
-            index += 1;
-        }
-        table
-    };
-    let step = |sum: u32, &byte: &u8| (sum >> 8) ^ TABLE[((sum ^ u32::from(byte)) & 0xff) as usize];
-    !bytes.iter().fold(!0, step)
+    crc_fast::crc32_iscsi(bytes)
 }
 
 #[cfg(test)]

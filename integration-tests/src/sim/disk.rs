@@ -4,25 +4,27 @@
 //! completed sync. A power failure keeps the durable state and a random prefix of the batches that
 //! came after it: the suffix that is lost never has a hole.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use kvcore::cluster::ClusterState;
 use kvcore::partition::{
-    Digest, PartitionDigest, PartitionDigestBuilder, PartitionState, RecordHead, RecordMap,
+    Digest, Need, PartitionDigest, PartitionDigestBuilder, PartitionState, RecordMap,
 };
 use kvcore::snapshot::BuiltSnapshot;
 use kvcore::snapshot::SnapshotManifest;
 use kvcore::storage::{
-    Boot, BootReplica, PartialCopy, Progress, ReplicaRecord, Store, StoreError, Unreadable,
-    WriteBatch, WriteOp,
+    Boot, BootReplica, PartialCopy, Progress, ReadError, ReplicaRecord, Store, StoreError,
+    Unreadable, WriteBatch, WriteOp,
 };
 use kvcore::{Generation, GroupId, LogIndex, ReplicaId, SnapshotId};
 use placement::{PartitionBits, PartitionId};
 use raft::eraftpb::Entry;
 
 use super::node::File;
+use super::rng::Rng;
 
 /// One replica on disk.
 #[derive(Clone, Debug)]
@@ -149,9 +151,17 @@ pub struct Disk {
     attic: BTreeMap<(GroupId, u64), Entry>,
     /// Installations of partitions whose records cannot be read.
     damaged: BTreeSet<(PartitionId, Generation)>,
+    /// How many of a thousand reads miss the cache, and what decides which.
+    cache_misses: Option<(u64, RefCell<Rng>)>,
 }
 
 impl Disk {
+    /// An empty disk on which so many of a thousand reads miss the cache.
+    #[must_use]
+    pub fn with_cache_misses(per_mille: u64, seed: u64) -> Self {
+        Self { cache_misses: Some((per_mille, RefCell::new(Rng::new(seed)))), ..Self::default() }
+    }
+
     /// What the process sees.
     #[must_use]
     pub fn visible(&self) -> &Tables {
@@ -371,19 +381,12 @@ fn partial_copy(
     PartialCopy { group: *group, generation: *generation, manifest: manifest.clone() }
 }
 
-impl Store for Disk {
-    fn head(
-        &self,
-        partition: PartitionId,
-        generation: Generation,
-        key: &[u8],
-    ) -> Result<Option<RecordHead>, Unreadable> {
-        let row = self.row(partition, generation, key)?;
-        let head = row.as_deref().map(RecordHead::decode).transpose();
-        head.map_err(|error| Unreadable { reason: error.to_string() })
-    }
-
-    fn row(
+impl Disk {
+    /// Reads a row, wherever it is.
+    ///
+    /// # Errors
+    /// When its installation is damaged.
+    pub fn read(
         &self,
         partition: PartitionId,
         generation: Generation,
@@ -396,6 +399,25 @@ impl Store for Disk {
         let Some(rows) = self.visible.data.get(&(partition, installation)) else { return Ok(None) };
         let rows = if generation == installation { &rows.records } else { &rows.system };
         Ok(rows.get(key).cloned())
+    }
+}
+
+impl Store for Disk {
+    fn row(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        key: &[u8],
+        need: Need,
+    ) -> Result<Option<Bytes>, ReadError> {
+        // Each read is a new draw: what was in the cache a moment ago may be gone.
+        if let Some((per_mille, rng)) = &self.cache_misses
+            && rng.borrow_mut().chance(*per_mille)
+        {
+            return Err(ReadError::NotInMemory);
+        }
+        let row = self.read(partition, generation, key).map_err(ReadError::Unreadable)?;
+        Ok(row.map(|row| need.of(&row)))
     }
 
     fn write(&mut self, batch: WriteBatch) -> Result<(), StoreError> {

@@ -58,6 +58,7 @@ impl World {
             self.at(self.now, Happening::Start { node: number });
             self.tell(number, Event::Hold(None));
             self.tell(number, Event::DiskRoom(DiskRoom::Enough));
+            self.tell(number, Event::StorePressure(kvcore::flow::Pressure::default()));
         }
         // Deeds that are on their way still end; cuts are mended once more after them.
         self.run_for(3 * SECONDS)?;

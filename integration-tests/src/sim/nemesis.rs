@@ -1,5 +1,6 @@
 //! The nemesis: what goes wrong, and when. Deeds end by themselves after a while.
 
+use kvcore::flow::{Limit, Pressure};
 use kvcore::group::{GroupSummary, Role};
 use kvcore::message::DiskRoom;
 use kvcore::{Event, GroupId};
@@ -36,10 +37,11 @@ enum Deed {
     LoseMajority,
     StrikeMove,
     Fill,
+    Press,
     Damage,
 }
 
-fn weights(deeds: &Deeds) -> [(u64, Deed); 23] {
+fn weights(deeds: &Deeds) -> [(u64, Deed); 24] {
     [
         (deeds.kill, Deed::Kill),
         (deeds.power, Deed::Power),
@@ -63,6 +65,7 @@ fn weights(deeds: &Deeds) -> [(u64, Deed); 23] {
         (deeds.lose_majority, Deed::LoseMajority),
         (deeds.strike_move, Deed::StrikeMove),
         (deeds.fill, Deed::Fill),
+        (deeds.fill, Deed::Press),
         (deeds.damage, Deed::Damage),
     ]
 }
@@ -155,6 +158,14 @@ impl World {
                 let room = if self.rng.chance(500) { DiskRoom::Full } else { DiskRoom::Low };
                 let length = self.rng.within(&(100 * MILLIS..5 * SECONDS));
                 self.fill(any, room, length);
+            }
+            Deed::Press => {
+                let pressure = Pressure::of(Limit::Level0, self.rng.within(&(600..2000)), 1000);
+                self.tell(any, Event::StorePressure(pressure));
+                let length = self.rng.within(&(100 * MILLIS..5 * SECONDS));
+                let incarnation = self.nodes[any].incarnation;
+                let event = Event::StorePressure(Pressure::default());
+                self.after(length, Happening::Tell { node: any, incarnation, event });
             }
             Deed::Damage => {
                 let place = self.rng.index(self.keys.len());

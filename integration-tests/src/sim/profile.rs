@@ -60,7 +60,7 @@ pub struct Deeds {
     pub lose_majority: u64,
     /// Fail the power of those whom a move needs as it comes to a step.
     pub strike_move: u64,
-    /// Fill a disk, and give its room back after a while.
+    /// Fill a disk for a while; as often, put a store under write pressure.
     pub fill: u64,
     /// Damage a record on one node, so that a command which needs it cannot be applied there.
     pub damage: u64,

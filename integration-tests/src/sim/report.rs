@@ -183,6 +183,12 @@ counters! {
     fetches,
     /// Fetches that took seconds.
     fetches_slow,
+    /// Times that a partition waited for rows from the disk.
+    prefetches,
+    /// Such waits that took up to seconds.
+    prefetches_slow,
+    /// Times that a node stopped taking entries under write pressure.
+    nodes_behind,
     /// Disks that had less room for a while.
     disks_filled,
     /// Digests of replicas that no move waited for.

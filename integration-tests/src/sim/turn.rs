@@ -10,6 +10,7 @@ use kvcore::message::{CopyFailure, PeerMessage};
 use kvcore::partition::RecordMap;
 use kvcore::snapshot::BuiltSnapshot;
 use kvcore::snapshot::SnapshotManifest;
+use kvcore::storage::Prefetch;
 use kvcore::{Effect, Event, Generation, GroupId, Reply, SnapshotId, SyncId};
 use placement::{NodeId, PartitionBits, PartitionId};
 use xxhash_rust::xxh3::xxh3_128;
@@ -133,6 +134,10 @@ impl World {
                     },
                 );
             }
+            Effect::Prefetch(request) => self.prefetch(number, request),
+            Effect::LoadChanged(load) => {
+                self.counters.nodes_behind += u64::from(load.refuses_entries());
+            }
             Effect::BuildSnapshot { group } => self.build(number, group),
             Effect::DropSnapshot { group: _, manifest } => {
                 self.nodes[number].disk.files.remove(&manifest.id);
@@ -215,6 +220,23 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Reads rows now and tells the core later, so that requests overtake each other and snapshots overtake requests.
+    fn prefetch(&mut self, number: usize, request: Prefetch) {
+        self.counters.prefetches += 1;
+        let (ticket, node) = (request.ticket, &self.nodes[number]);
+        let mut rows =
+            request.read_with(|generation, key| node.disk.read(ticket.partition, generation, key));
+        // Any but the first may be left out.
+        rows.truncate(1 + self.rng.index(2 * rows.len()));
+        rows.reverse();
+        let is_slow = self.rng.chance(self.setup.profile.slow_per_mille);
+        self.counters.prefetches_slow += u64::from(is_slow);
+        let delay = if is_slow { 100 * MILLIS..2000 * MILLIS } else { 50 * MICROS..2 * MILLIS };
+        let (delay, incarnation) = (self.rng.within(&delay), node.incarnation);
+        let event = Event::Prefetched { ticket, rows };
+        self.after(delay, Happening::Tell { node: number, incarnation, event });
     }
 
     fn was_damaged(&self, node: NodeId, partition: PartitionId) -> bool {

@@ -29,6 +29,9 @@ use super::report::{Counters, Violation, describe};
 use super::rng::Rng;
 use super::watchers::Watcher;
 
+/// Reads of a thousand that miss the cache, by node in turn: what replicas store must not depend on it.
+const CACHE_MISSES: [u64; 3] = [300, 1000, 0];
+
 /// Something that is going to happen.
 #[derive(Debug)]
 pub(crate) enum Happening {
@@ -182,7 +185,7 @@ impl World {
         let drift = setup.profile.drift_per_mille;
         let nodes = (0..setup.founders + setup.spares).map(|number| SimNode {
             id: node_id(number, 0),
-            disk: Disk::default(),
+            disk: Disk::with_cache_misses(CACHE_MISSES[number % 3], setup.seed ^ number as u64),
             clock: Clock {
                 offset: 1000 * SECONDS + rng.within(&(0..1000 * SECONDS)),
                 rate_per_mille: i64::try_from(rng.within(&(0..2 * drift + 1))).unwrap_or(0)

@@ -8,7 +8,7 @@ use raft::eraftpb::{ConfChangeV2, Entry, EntryType};
 use super::change::ChangeContext;
 use super::propose::Outcomes;
 use super::replica::{Held, Machine, Replica};
-use super::rows::TurnRecords;
+use super::rows::{TurnRecords, Unavailable};
 use super::turn::Turn;
 use crate::cluster::{self, ClusterCommand, ClusterOutcome, ViewChange};
 use crate::codec;
@@ -22,8 +22,6 @@ use crate::storage::{Store, StoreError, Unreadable, WriteOp};
 const CHANGES_KEPT_MAX: usize = 64;
 /// A group is left to its next turn after this many readies, so that others are served.
 const READIES_PER_TURN: usize = 32;
-/// Bytes of committed entries that may wait to be applied before no more are taken.
-const UNAPPLIED_BYTES_MAX: usize = 4 << 20;
 
 impl<R> Replica<R> {
     /// Carries out what raft-rs wants. Returns whether more is left for the next turn.
@@ -49,7 +47,7 @@ impl<R> Replica<R> {
         self.start_round(turn);
         let mut readies = 0;
         while !self.verifier.is_at_boundary() && self.raw.has_ready() && !self.ended {
-            if readies == READIES_PER_TURN || self.is_behind() {
+            if readies == READIES_PER_TURN {
                 return Ok(true);
             }
             readies += 1;
@@ -59,12 +57,7 @@ impl<R> Replica<R> {
         self.release_reads(turn);
         self.fetch_wanted(turn);
         self.build_wanted(turn);
-        Ok(!self.committed.is_empty() || self.verifier.is_at_boundary())
-    }
-
-    /// Whether so much waits to be applied that no more is taken before.
-    fn is_behind(&self) -> bool {
-        self.committed.iter().map(|entry| entry.data.len()).sum::<usize>() > UNAPPLIED_BYTES_MAX
+        Ok((!self.committed.is_empty() && !self.is_parked()) || self.verifier.is_at_boundary())
     }
 
     /// Handles one ready, in this order:
@@ -200,6 +193,7 @@ impl<R> Replica<R> {
     fn apply<S: Store>(&mut self, turn: &mut Turn<'_, R>, disk: &S) -> Result<(), StoreError> {
         while !self.verifier.is_at_boundary()
             && !self.has_its_share(turn)
+            && !self.is_parked()
             && let Some(entry) = self.committed.pop_front()
         {
             if self.is_damaged() {
@@ -219,8 +213,16 @@ impl<R> Replica<R> {
             let outcomes = match entry.get_entry_type() {
                 EntryType::EntryNormal if entry.data.is_empty() => Outcomes::Nothing,
                 EntryType::EntryNormal => match self.apply_commands(&entry, turn, disk)? {
-                    Some(outcomes) => outcomes,
-                    None => continue,
+                    Ok(outcomes) => outcomes,
+                    Err(Unavailable::NotInMemory(row)) => {
+                        self.committed.push_front(entry);
+                        self.park(row, turn);
+                        break;
+                    }
+                    Err(Unavailable::Unreadable(Unreadable { reason })) => {
+                        self.cannot_apply(reason, turn);
+                        continue;
+                    }
                 },
                 EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
                     self.apply_change(&entry, turn)?
@@ -240,6 +242,11 @@ impl<R> Replica<R> {
             // A digest is of the state at one index: what follows waits for the next batch.
             self.note_comparisons(position.index, &outcomes);
         }
+        if let Machine::Partition { written } = &mut self.machine
+            && self.committed.is_empty()
+        {
+            written.prefetched.clear();
+        }
         Ok(())
     }
 
@@ -249,13 +256,13 @@ impl<R> Replica<R> {
         turn.record_bytes >= turn.settings.turn_bytes_max && !written.is_empty()
     }
 
-    /// Applies the commands of an entry: all of them, or none if data that they need cannot be read.
+    /// Applies the commands of an entry: all of them, or none if data that they need is not at hand.
     fn apply_commands<S: Store>(
         &mut self,
         entry: &Entry,
         turn: &mut Turn<'_, R>,
         disk: &S,
-    ) -> Result<Option<Outcomes>, StoreError> {
+    ) -> Result<Result<Outcomes, Unavailable>, StoreError> {
         let generation = self.log().record.generation;
         match &mut self.machine {
             Machine::Cluster(state) => {
@@ -286,12 +293,13 @@ impl<R> Replica<R> {
                         turn.write(WriteOp::ClusterChange { change });
                     }
                 }
-                Ok(Some(Outcomes::Cluster(outcomes)))
+                Ok(Ok(Outcomes::Cluster(outcomes)))
             }
             Machine::Partition { written } => {
                 let payload = EntryPayload::decode_shared(&entry.data)
                     .map_err(|error| undecodable(entry, &error))?;
                 let partition = self.group.partition().expect("group 0 has the other machine");
+                let record_bytes = turn.record_bytes;
                 let mut records = TurnRecords { partition, generation, disk, written, turn };
                 let mut state = self.raw.store().progress.state;
                 state.advance_clock(payload.clock_ms);
@@ -299,10 +307,10 @@ impl<R> Replica<R> {
                 for command in payload.commands {
                     match partition::apply(&mut state, &mut records, command) {
                         Ok(outcome) => outcomes.push(outcome),
-                        Err(Unreadable { reason }) => {
+                        Err(unavailable) => {
                             written.undo_entry();
-                            self.cannot_apply(reason, turn);
-                            return Ok(None);
+                            turn.record_bytes = record_bytes;
+                            return Ok(Err(unavailable));
                         }
                     }
                 }
@@ -315,7 +323,7 @@ impl<R> Replica<R> {
                     self.forgetting_events = None;
                 }
                 first_due_ms.inspect(|at_ms| self.expiry.note(*at_ms));
-                Ok(Some(Outcomes::Partition(outcomes)))
+                Ok(Ok(Outcomes::Partition(outcomes)))
             }
         }
     }

@@ -24,6 +24,8 @@ pub(crate) enum Work {
 #[derive(Debug)]
 pub(crate) struct Waiting<R> {
     commands: VecDeque<(Work, Option<R>)>,
+    /// Flow control holds them back until then.
+    not_before: Time,
 }
 
 impl<R> Waiting<R> {
@@ -45,7 +47,7 @@ impl<R> Waiting<R> {
 
 impl<R> Default for Waiting<R> {
     fn default() -> Self {
-        Self { commands: VecDeque::new() }
+        Self { commands: VecDeque::new(), not_before: Time::ZERO }
     }
 }
 
@@ -204,7 +206,17 @@ impl<R> Replica<R> {
         } else if self.waiting.commands.len() >= turn.settings.proposals_per_group_max {
             Some(Reply::Refused(Refusal::Overloaded))
         } else {
-            None
+            match self.admit(&work, turn) {
+                // Later commands leave with the first, and the ones after them wait that much longer.
+                Ok(at) if self.waiting.is_empty() => {
+                    self.waiting.not_before = at;
+                    None
+                }
+                Ok(_) => None,
+                // Nodes of an earlier version could not read which limit it is.
+                Err(_) if turn.level < Level::SEVENTH => Some(Reply::Refused(Refusal::Overloaded)),
+                Err(limit) => Some(Reply::Refused(Refusal::Throttled(limit))),
+            }
         };
         match (refusal, reply) {
             (None, reply) if turn.faults.batches_apart() => self.submit_apart(work, reply),
@@ -280,6 +292,10 @@ impl<R> Replica<R> {
         }
         if !self.is_leader() || !self.may_serve(turn) {
             self.refuse_waiting(turn);
+            return;
+        }
+        // The next look at them may be a tick away.
+        if self.waiting.not_before > turn.now + turn.settings.tick {
             return;
         }
         let clock_ms = self.clock_ms(turn);

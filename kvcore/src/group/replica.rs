@@ -26,7 +26,7 @@ use crate::codec;
 use crate::configuration::{Configuration, Member};
 use crate::event::Effect;
 use crate::ids::{Generation, GroupId, LogIndex, LogPosition, ReplicaId, Revision, SyncId, Term};
-use crate::message::{DiskRoom, PeerMessage};
+use crate::message::PeerMessage;
 use crate::partition::PartitionState;
 use crate::read_gate::ReadGate;
 use crate::settings::Settings;
@@ -462,11 +462,10 @@ impl<R> Replica<R> {
             return;
         }
         if message.get_msg_type() == MessageType::MsgAppend
-            && turn.rooms.here == DiskRoom::Full
             && !message.entries.is_empty()
-            && self.group != GroupId::CLUSTER
+            && self.refuses_entries(turn)
         {
-            // As if they had been lost: the leader sends them again, and this replica catches up when there is room.
+            // As if they had been lost: the leader sends them again, and this replica catches up later.
             // One that lacks what comes before them still says so, and a new leader's first entry, which is empty,
             // is taken: without it there would be no reads either.
             let empty = message.entries.iter().take_while(|entry| entry.data.is_empty()).count();
@@ -514,9 +513,7 @@ impl<R> Replica<R> {
         if self.is_leader() && message.request_snapshot != INVALID_INDEX {
             self.verifier.data_given_up(ReplicaId(sender));
         }
-        // A message that raft-rs refuses, for instance from a replica it does not know, changes
-        // nothing; its sender learns from the answers to others.
-        let _ = self.raw.step(message);
+        self.step_sparing(message, turn);
         if from_leader && self.raw.raft.term == term && self.raw.raft.leader_id == sender {
             self.leadership.heard_from_leader(turn.now);
             self.is_log_proven |=

@@ -5,11 +5,12 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use placement::PartitionId;
 
+use super::prefetch::Prefetched;
 use super::turn::Turn;
 use crate::ids::Generation;
 use crate::partition::system::{Due, Memory};
-use crate::partition::{Record, RecordHead, Records};
-use crate::storage::{Store, Unreadable, WriteOp};
+use crate::partition::{Need, Record, RecordHead, Records, RowKind, RowRead};
+use crate::storage::{ReadError, Store, Unreadable, WriteOp};
 
 /// The rows that are changed and not written yet.
 #[derive(Debug, Default)]
@@ -19,17 +20,21 @@ pub(crate) struct Written {
     /// The entry that is being applied, counted from any place.
     entry: u64,
     /// What that entry has changed, as it was before.
-    before: Vec<(Kind, Bytes, Option<Row>)>,
+    before: Vec<(RowKind, Bytes, Option<Row>)>,
     /// When the first of what it wrote expires, in unix milliseconds.
     first_due_ms: Option<u64>,
+    /// What was read from the disk for the next entries; the changes lie over it.
+    pub(super) prefetched: Prefetched,
 }
 
 type Rows = HashMap<Bytes, Row>;
 
-#[derive(Clone, Copy, Debug)]
-enum Kind {
-    Record,
-    System,
+/// Why a command cannot be applied.
+#[derive(Debug)]
+pub(super) enum Unavailable {
+    /// This row has to come from the disk first.
+    NotInMemory(RowRead),
+    Unreadable(Unreadable),
 }
 
 #[derive(Debug)]
@@ -49,12 +54,15 @@ impl Written {
     pub fn clear(&mut self) {
         self.records.clear();
         self.system.clear();
+        self.prefetched.clear();
     }
 
     /// An entry is applied. Returns when the first of what it wrote expires.
     pub fn end_entry(&mut self) -> Option<u64> {
         self.entry += 1;
-        self.before.clear();
+        for (kind, key, _) in self.before.drain(..) {
+            self.prefetched.void(kind, &key);
+        }
         self.first_due_ms.take()
     }
 
@@ -85,10 +93,10 @@ impl Written {
         self.records.drain().map(op(generation)).chain(system)
     }
 
-    fn rows(&mut self, kind: Kind) -> &mut Rows {
+    fn rows(&mut self, kind: RowKind) -> &mut Rows {
         match kind {
-            Kind::Record => &mut self.records,
-            Kind::System => &mut self.system,
+            RowKind::Record => &mut self.records,
+            RowKind::System => &mut self.system,
         }
     }
 }
@@ -103,19 +111,30 @@ pub(super) struct TurnRecords<'a, 'b, R, S> {
 }
 
 impl<R, S: Store> TurnRecords<'_, '_, R, S> {
-    fn row(
-        &self,
-        written: &Rows,
-        generation: Generation,
-        key: &[u8],
-    ) -> Result<Option<Bytes>, Unreadable> {
-        match written.get(key) {
-            Some(row) => Ok(row.value.clone()),
-            None => self.disk.row(self.partition, generation, key),
+    fn row(&self, kind: RowKind, key: &[u8], need: Need) -> Result<Option<Bytes>, Unavailable> {
+        let written = match kind {
+            RowKind::Record => &self.written.records,
+            RowKind::System => &self.written.system,
+        };
+        if let Some(row) = written.get(key) {
+            return Ok(row.value.clone());
         }
+        if let Some(row) = self.written.prefetched.get(kind, key, need) {
+            return row.clone().map_err(Unavailable::Unreadable);
+        }
+        self.disk.row(self.partition, self.generation.of(kind), key, need).map_err(|error| {
+            match error {
+                ReadError::NotInMemory => Unavailable::NotInMemory(RowRead {
+                    kind,
+                    key: Bytes::copy_from_slice(key),
+                    need,
+                }),
+                ReadError::Unreadable(unreadable) => Unavailable::Unreadable(unreadable),
+            }
+        })
     }
 
-    fn change(&mut self, kind: Kind, key: Bytes, value: Option<Bytes>) {
+    fn change(&mut self, kind: RowKind, key: Bytes, value: Option<Bytes>) {
         let entry = self.written.entry;
         self.turn.record_bytes += value.as_ref().map_or(0, Bytes::len);
         let before = self.written.rows(kind).insert(key.clone(), Row { value, entry });
@@ -128,35 +147,36 @@ impl<R, S: Store> TurnRecords<'_, '_, R, S> {
 }
 
 impl<R, S: Store> Records for TurnRecords<'_, '_, R, S> {
-    type Error = Unreadable;
+    type Error = Unavailable;
 
-    fn head(&self, key: &[u8]) -> Result<Option<RecordHead>, Unreadable> {
-        match self.written.records.get(key) {
-            Some(row) => {
-                row.value.as_deref().map(RecordHead::decode).transpose().map_err(unreadable)
-            }
-            None => self.disk.head(self.partition, self.generation, key),
-        }
+    fn head(&self, key: &[u8]) -> Result<Option<RecordHead>, Unavailable> {
+        let row = self.row(RowKind::Record, key, Need::Head)?;
+        row.as_deref().map(RecordHead::decode).transpose().map_err(unreadable)
     }
 
-    fn record(&self, key: &[u8]) -> Result<Option<Record>, Unreadable> {
-        let row = self.row(&self.written.records, self.generation, key)?;
+    fn record(&self, key: &[u8]) -> Result<Option<Record>, Unavailable> {
+        let row = self.row(RowKind::Record, key, Need::Whole)?;
+        row.map(Record::decode).transpose().map_err(unreadable)
+    }
+
+    fn counter(&self, key: &[u8]) -> Result<Option<Record>, Unavailable> {
+        let row = self.row(RowKind::Record, key, Need::Number)?;
         row.map(Record::decode).transpose().map_err(unreadable)
     }
 
     fn put(&mut self, key: Bytes, record: Record) {
-        self.change(Kind::Record, key, Some(record.encode()));
+        self.change(RowKind::Record, key, Some(record.encode()));
     }
 
     fn delete(&mut self, key: Bytes) {
-        self.change(Kind::Record, key, None);
+        self.change(RowKind::Record, key, None);
     }
 
-    fn memory(&self, row: &[u8]) -> Result<Option<Memory>, Unreadable> {
+    fn memory(&self, row: &[u8]) -> Result<Option<Memory>, Unavailable> {
         if self.turn.faults.writes_forgotten() {
             return Ok(None);
         }
-        let row = self.row(&self.written.system, self.generation.system(), row)?;
+        let row = self.row(RowKind::System, row, Need::Whole)?;
         row.as_deref().map(Memory::decode).transpose().map_err(unreadable)
     }
 
@@ -165,14 +185,14 @@ impl<R, S: Store> Records for TurnRecords<'_, '_, R, S> {
             let first = self.written.first_due_ms.unwrap_or(u64::MAX);
             self.written.first_due_ms = Some(first.min(due.at_ms));
         }
-        self.change(Kind::System, row, Some(value));
+        self.change(RowKind::System, row, Some(value));
     }
 
     fn delete_system(&mut self, row: Bytes) {
-        self.change(Kind::System, row, None);
+        self.change(RowKind::System, row, None);
     }
 }
 
-fn unreadable(error: impl std::fmt::Display) -> Unreadable {
-    Unreadable { reason: error.to_string() }
+fn unreadable(error: impl std::fmt::Display) -> Unavailable {
+    Unavailable::Unreadable(Unreadable { reason: error.to_string() })
 }

@@ -11,6 +11,7 @@ use crate::clocks::Clocks;
 use crate::cluster::RecentChanges;
 use crate::event::{Effect, Reply};
 use crate::faults::Faults;
+use crate::flow::Flow;
 use crate::ids::SyncId;
 use crate::level::Level;
 use crate::message::DiskRoom;
@@ -26,6 +27,8 @@ pub(crate) struct Turn<'a, R> {
     pub batch: &'a mut WriteBatch,
     /// Bytes of the records in the batch.
     pub record_bytes: usize,
+    /// Bytes of values that each partition may read ahead.
+    pub prefetch_bytes: usize,
     pub effects: &'a mut Vec<Effect<R>>,
     /// What leaves for learners with the next tick.
     pub learner_mail: &'a mut LearnerMail,
@@ -43,6 +46,8 @@ pub(crate) struct Turn<'a, R> {
     pub clocks: &'a mut Clocks,
     /// Room on the disks of the cluster.
     pub rooms: Rooms,
+    /// How well the nodes keep up with writes.
+    pub flow: &'a mut Flow,
     /// What led to the newest cluster state.
     pub view_changes: &'a mut RecentChanges,
     /// Effects that wait until this turn is durable.

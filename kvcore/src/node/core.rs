@@ -16,6 +16,7 @@ use crate::clocks::{Clocks, ClusterClock};
 use crate::cluster::{ClusterState, HealthMonitor, RecentChanges};
 use crate::event::{Effect, Event};
 use crate::faults::{Faults, Hold};
+use crate::flow::Flow;
 use crate::group::{
     CopyState, GroupSummary, Heartbeats, LearnerMail, Machine, Origin, Replica, Rooms, Turn,
 };
@@ -79,6 +80,7 @@ pub struct Core<R> {
     pub(super) hold: Option<Hold>,
     pub(super) misrouted_per_mille: u32,
     pub(super) rooms: Rooms,
+    flow: Flow,
     pub(super) scrubber: Scrubber,
     /// The partition that was looked into last for what has expired.
     pub(super) expired_last: GroupId,
@@ -119,6 +121,7 @@ impl<R> Core<R> {
             hold: None,
             misrouted_per_mille: 0,
             rooms: Rooms::default(),
+            flow: Flow::default(),
             scrubber: Scrubber::default(),
             expired_last: GroupId::CLUSTER,
             view_changes: RecentChanges::default(),
@@ -245,12 +248,14 @@ impl<R> Core<R> {
         let mut learner_mail = std::mem::take(&mut self.learner_mail);
         let mut clocks = std::mem::take(&mut self.clocks);
         let mut view_changes = std::mem::take(&mut self.view_changes);
+        let mut flow = std::mem::take(&mut self.flow);
         let mut turn = Turn {
             now,
             settings: &settings,
             faults: self.faults,
             batch: &mut batch,
             record_bytes: 0,
+            prefetch_bytes: settings.prefetch_bytes_max / self.replicas.count().max(1),
             effects,
             learner_mail: &mut learner_mail,
             heartbeats: Heartbeats::default(),
@@ -259,6 +264,7 @@ impl<R> Core<R> {
             level: self.level(),
             clocks: &mut clocks,
             rooms: self.rooms.clone(),
+            flow: &mut flow,
             view_changes: &mut view_changes,
             after_sync: Vec::new(),
             muted: self.disk.waiting(now) >= settings.disk_stall * 2,
@@ -299,6 +305,7 @@ impl<R> Core<R> {
         let Turn { sync, sync_needed, after_sync, .. } = turn;
         self.learner_mail = learner_mail;
         self.clocks = clocks;
+        self.flow = flow;
         self.view_changes = view_changes;
         self.write(batch, store)?;
         for &group in &touched {
@@ -407,6 +414,7 @@ impl<R> Core<R> {
         turn.learner_mail.release_due(turn.now, turn.effects);
         self.clock.set(self.cluster_ms(turn.clocks, turn.now), turn.now);
         self.record_view(turn);
+        self.tick_flow(turn);
         self.tick_leaderships(&looked_after, turn);
         self.tick_groups(&looked_after, turn);
         self.tick_plans(turn);

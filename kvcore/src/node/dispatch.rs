@@ -41,6 +41,11 @@ impl<R> Core<R> {
                     replica.fetched(low, entries);
                 }
             }
+            Event::Prefetched { ticket, rows } => {
+                if let Some(replica) = self.touch(GroupId::of_partition(ticket.partition)) {
+                    replica.prefetched(ticket, rows);
+                }
+            }
             Event::SnapshotBuilt { group, snapshot } => {
                 if let Some(replica) = self.touch(group) {
                     replica.snapshot_built(snapshot, turn);
@@ -104,6 +109,7 @@ impl<R> Core<R> {
                 self.rooms.note(self.node, room);
                 turn.rooms = self.rooms.clone();
             }
+            Event::StorePressure(pressure) => turn.flow.store = pressure,
             Event::Hold(hold) => self.hold = hold,
         }
     }

@@ -11,7 +11,8 @@ use crate::cluster::{
     ClusterCommand, ClusterState, HealthMonitor, HealthSettings, ViewChange, changed,
 };
 use crate::event::Effect;
-use crate::group::{Turn, Work};
+use crate::flow::{Limit, Load, Pace, Pressure};
+use crate::group::{Replica, Turn, Work};
 use crate::ids::{GroupId, Revision};
 use crate::level::Level;
 use crate::message::{
@@ -76,6 +77,7 @@ impl<R> Core<R> {
             self.replicas.iter_mut().for_each(|replica| replica.retry_copies(turn.now));
         }
         self.rooms.note(from, heartbeat.room);
+        turn.flow.heard(from, heartbeat.load, turn.now);
         turn.clocks.heard(from, &heartbeat.clock, turn.now);
         if let Some(health) = &mut self.health {
             health.beat(from, heartbeat.disk_ok, turn.now);
@@ -199,9 +201,13 @@ impl<R> Core<R> {
         })
     }
 
-    /// Whether a node is to be given leaderships: one that is well, not in maintenance, and has room on its disk.
+    /// Whether a node is to be given leaderships: one that is well, not in maintenance, has room on its disk and
+    /// is not behind with its writes.
     pub(super) fn may_lead(&self, node: NodeId, now: Time) -> bool {
-        self.is_fit(node, now) && !self.is_spared(node)
+        let is_behind = |heard: &Heard| heard.heartbeat.load.pace == Pace::Behind;
+        self.is_fit(node, now)
+            && !self.is_spared(node)
+            && !self.peers.heard.get(&node).is_some_and(is_behind)
     }
 
     /// Whether a node leads only what nobody else can.
@@ -209,6 +215,19 @@ impl<R> Core<R> {
         let in_maintenance = |view: &Arc<ClusterState>| view.maintenance.contains(&node);
         self.view.as_ref().is_some_and(in_maintenance)
             || (self.level() >= Level::SECOND && self.rooms.of(node) != DiskRoom::Enough)
+    }
+
+    /// Measures how well this node keeps up with writes. The others hear of a change with this tick.
+    pub(super) fn tick_flow(&mut self, turn: &mut Turn<'_, R>) {
+        let unapplied = self.replicas.iter().map(Replica::unapplied_bytes).sum();
+        let backlog =
+            Pressure::of(Limit::ApplyBacklog, unapplied, turn.settings.unapplied_bytes_max);
+        if let Some(load) = turn.flow.measure(backlog, turn.now) {
+            turn.effects.push(Effect::LoadChanged(load));
+            if turn.level >= Level::SEVENTH {
+                self.peers.next_heartbeat = turn.now;
+            }
+        }
     }
 
     /// Sends signs of life and, on group 0's leader, judges the others'.
@@ -231,6 +250,7 @@ impl<R> Core<R> {
             misrouted_per_mille: self.misrouted_per_mille,
             room: if tells_more { self.rooms.here } else { DiskRoom::Enough },
             clock: ClockSample::default(),
+            load: if view.level >= Level::SEVENTH { turn.flow.here() } else { Load::default() },
         };
         self.peers.heard.insert(self.node, Heard { at: turn.now, heartbeat });
         for &to in view.nodes.keys().filter(|&&node| node != self.node) {

@@ -8,11 +8,12 @@ use crate::ids::GroupId;
 pub(super) struct Replicas<R> {
     /// Boxed: each is kilobytes long.
     places: Vec<Option<Box<Replica<R>>>>,
+    count: usize,
 }
 
 impl<R> Default for Replicas<R> {
     fn default() -> Self {
-        Self { places: Vec::new() }
+        Self { places: Vec::new(), count: 0 }
     }
 }
 
@@ -31,11 +32,15 @@ impl<R> Replicas<R> {
         if self.places.len() <= place {
             self.places.resize_with(place + 1, || None);
         }
-        self.places[place] = Some(Box::new(replica));
+        self.count += usize::from(self.places[place].replace(Box::new(replica)).is_none());
     }
 
     pub fn remove(&mut self, group: GroupId) -> Option<Box<Replica<R>>> {
-        self.places.get_mut(place(group))?.take()
+        self.places.get_mut(place(group))?.take().inspect(|_| self.count -= 1)
+    }
+
+    pub fn count(&self) -> usize {
+        self.count
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Replica<R>> {

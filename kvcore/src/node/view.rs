@@ -9,8 +9,10 @@ use super::core::Core;
 use crate::cluster::{ClusterState, FOUNDING_REVISION, ViewError, check_successor, checksum};
 use crate::configuration::Configuration;
 use crate::event::{Alarm, Effect};
+use crate::flow::Pressure;
 use crate::group::{BIRTH, Birth, Machine, Origin, Replica, Turn};
 use crate::ids::{Generation, GroupId, ReplicaId, Revision};
+use crate::level::Level;
 use crate::read_gate::ReadGate;
 use crate::storage::{BootReplica, WriteOp};
 use crate::time::Time;
@@ -228,7 +230,10 @@ impl<R> Core<R> {
     pub(super) fn tick_leaderships(&mut self, looked_after: &[GroupId], turn: &mut Turn<'_, R>) {
         let disk_hangs = self.disk.waiting(turn.now) >= self.settings.disk_stall;
         let leave_all = self.handing_over || disk_hangs;
-        let is_spared = self.is_spared(self.node);
+        // Below that level the others do not say whether they would do any better.
+        let is_behind = turn.flow.hands_over(turn.now)
+            && (turn.level >= Level::SEVENTH || turn.flow.store == Pressure::STALLED);
+        let is_spared = self.is_spared(self.node) || is_behind;
         let all: Vec<GroupId>;
         let groups = if leave_all || is_spared {
             all = self.replicas.iter().map(Replica::group).collect();

@@ -85,6 +85,14 @@ pub trait Records {
     /// The store's own error.
     fn record(&self, key: &[u8]) -> Result<Option<Record>, Self::Error>;
 
+    /// As [`Records::record`], but the value may be any that is the same number, or no number either.
+    ///
+    /// # Errors
+    /// The store's own error.
+    fn counter(&self, key: &[u8]) -> Result<Option<Record>, Self::Error> {
+        self.record(key)
+    }
+
     /// Stores a record.
     fn put(&mut self, key: Bytes, record: Record);
 
@@ -366,16 +374,13 @@ fn increment<R: Records>(
     by: i64,
     lifetime: Lifetime,
 ) -> Result<WriteResult, R::Error> {
-    let current = live_record(state, records, &key)?;
+    let current = records.counter(&key)?.filter(|record| record.head().is_live(state.clock_ms));
     let before = match &current {
         None => 0,
-        Some(record) => {
-            let number = std::str::from_utf8(&record.value).ok().and_then(|text| text.parse().ok());
-            match number {
-                Some(number) => number,
-                None => return Ok(WriteResult::NotANumber(record.version)),
-            }
-        }
+        Some(record) => match parse_number(&record.value) {
+            Some(number) => number,
+            None => return Ok(WriteResult::NotANumber(record.version)),
+        },
     };
     let Some(number) = i64::checked_add(before, by) else {
         let version = current.map_or(Version(0), |record| record.version);
@@ -394,6 +399,11 @@ fn increment<R: Records>(
     };
     store(state, records, key, record)?;
     Ok(WriteResult::Counted { version, number })
+}
+
+/// The number that a value is for a counter.
+pub(super) fn parse_number(value: &[u8]) -> Option<i64> {
+    std::str::from_utf8(value).ok()?.parse().ok()
 }
 
 /// Does all writes, or none if one of them cannot take effect.

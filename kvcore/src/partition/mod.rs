@@ -6,6 +6,7 @@ mod digest;
 mod events;
 mod map;
 mod once;
+mod reads;
 mod record;
 mod staged;
 pub mod system;
@@ -18,6 +19,7 @@ pub use digest::{
 };
 pub use events::{Change, EVENTS_MAX, Events, KeyEvent, Outlook};
 pub use map::RecordMap;
+pub use reads::{Forecast, Need, RowKind, RowRead};
 pub use record::{Record, RecordError, RecordHead};
 pub use write::{Action, Lifetime, Once, OnceRefusal, Settled, Write, WriteResult};
 

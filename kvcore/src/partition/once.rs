@@ -64,12 +64,17 @@ pub(super) fn row_of_batch<R: Records>(
     tag: &[u8],
     once: &Once,
 ) -> Result<Bytes, R::Error> {
-    let place = if once.place == Once::WHOLE_BATCH { 0 } else { Once::WHOLE_BATCH };
-    let elsewhere = memory_row(tag, &Once { place, ..once.clone() });
+    let elsewhere = other_row_of_batch(tag, once);
     let is_there = records.memory(&elsewhere)?.is_some_and(|memory| {
         memory.until_ms > state.clock_ms && !matches!(memory.settled, Settled::One(_))
     });
     Ok(if is_there { elsewhere } else { memory_row(tag, once) })
+}
+
+/// Where a node of the other kind would have a batch remembered.
+pub(super) fn other_row_of_batch(tag: &[u8], once: &Once) -> Bytes {
+    let place = if once.place == Once::WHOLE_BATCH { 0 } else { Once::WHOLE_BATCH };
+    memory_row(tag, &Once { place, ..once.clone() })
 }
 
 /// Forgets a write.

@@ -54,6 +54,13 @@ impl<R: Records> Records for Staged<'_, R> {
         }
     }
 
+    fn counter(&self, key: &[u8]) -> Result<Option<Record>, R::Error> {
+        match self.records.get(key) {
+            Some(record) => Ok(record.clone()),
+            None => self.below.counter(key),
+        }
+    }
+
     fn put(&mut self, key: Bytes, record: Record) {
         self.records.insert(key, Some(record));
     }

@@ -73,6 +73,7 @@ pub(crate) fn refusal_of(reply: Reply, epoch: Epoch) -> PeerRefusal {
         Reply::NotLeader(NotLeader { leader }) => PeerRefusal::NotLeader { leader, epoch },
         Reply::Refused(Refusal::NoReplica) => PeerRefusal::NoReplica { epoch },
         Reply::Refused(Refusal::Overloaded) => PeerRefusal::Overloaded,
+        Reply::Refused(Refusal::Throttled(limit)) => PeerRefusal::Throttled(limit),
         Reply::Refused(Refusal::DiskFull) => PeerRefusal::DiskFull,
         Reply::Refused(Refusal::NotNow) => PeerRefusal::NotNow,
         Reply::Refused(Refusal::Overwritten) => PeerRefusal::Overwritten,

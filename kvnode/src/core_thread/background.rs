@@ -1,6 +1,7 @@
 //! Threads for the work of the core that may wait for the disk: reading logs and what has expired on one, snapshots and
 //! sweeps on another, digests on a third and those that nothing waits for on a fourth, so that a follower that
-//! lags does not wait behind a copy, nor a move behind a scrub. All but the first run at low priority.
+//! lags does not wait behind a copy, nor a move behind a scrub. All but the first run at low priority. A fifth
+//! starts the compactions that RocksDB does not start by itself.
 //!
 //! The queues need no bound of their own: the core has at most one fetch and one build under way for
 //! each group, one sweep for each generation that ends, and of digests only each group's newest counts.
@@ -25,7 +26,7 @@ use crate::fatal::AbortOnPanic;
 use crate::lasting::Lasting;
 use crate::threads::lower_priority;
 use storage::snapshot::BuildError;
-use storage::{Database, DiskGuard, ReadPoint, chain, store_failed};
+use storage::{Compactor, Database, DiskGuard, ReadPoint, chain, store_failed};
 
 /// Work that may wait for the disk.
 #[derive(Debug)]
@@ -62,6 +63,9 @@ pub(super) struct Background {
     bulk: Lane,
     verify: Lane,
     scrub: Lane,
+    /// It takes no jobs.
+    _compactor: Lane,
+    database: Database,
     newest_digests: NewestDigests,
 }
 
@@ -88,6 +92,9 @@ pub(super) struct Workshop {
 const TIDY_AFTER: Duration = Duration::from_secs(2);
 /// It waits at the most this long.
 const TIDY_WITHIN: Duration = Duration::from_secs(30);
+
+/// How often it is checked whether a compaction is due.
+const COMPACTOR_POLL: Duration = Duration::from_millis(250);
 
 /// Snapshots and sweeps take what others leave. Somebody waits for digests, with a patience that ends.
 const BULK_NICENESS: i32 = 19;
@@ -121,11 +128,13 @@ impl Background {
             lower_priority(BULK_NICENESS);
             scrubbers.work(jobs);
         })?;
+        let (compactors, database) = (workshop.clone(), workshop.database.clone());
+        let _compactor = Lane::spawn("compactor", move |jobs| compactors.compact(jobs))?;
         let bulk = Lane::spawn("bulk", move |jobs| {
             lower_priority(BULK_NICENESS);
             workshop.work_and_tidy(jobs);
         })?;
-        Ok(Self { stopping, log, bulk, verify, scrub, newest_digests })
+        Ok(Self { stopping, log, bulk, verify, scrub, _compactor, database, newest_digests })
     }
 
     pub fn start(&self, job: Job) {
@@ -152,6 +161,7 @@ fn lock(newest: &NewestDigests) -> MutexGuard<'_, HashMap<GroupId, LogIndex>> {
 impl Drop for Background {
     fn drop(&mut self) {
         self.stopping.store(true, Ordering::Relaxed);
+        self.database.stop_compactions();
     }
 }
 
@@ -218,6 +228,17 @@ impl Workshop {
                     let has_turn = std::mem::take(&mut is_first) || jobs.is_empty();
                     has_turn && !self.is_stopping()
                 });
+            }
+        }
+    }
+
+    /// Runs the compactions that are due, until the queue is closed.
+    fn compact(&self, jobs: &Receiver<Job>) {
+        let mut compactor = Compactor::new(self.database.clone(), Arc::clone(&self.disk));
+        while let Err(RecvTimeoutError::Timeout) = jobs.recv_timeout(COMPACTOR_POLL) {
+            for (partition, reason) in compactor.step(Instant::now()) {
+                let group = GroupId::of_partition(partition);
+                self.core.tell(Event::DataUnreadable { group, reason });
             }
         }
     }
@@ -349,6 +370,6 @@ impl Workshop {
     fn bytes_of(&self, group: GroupId) -> u64 {
         let Some(partition) = group.partition() else { return 0 };
         let Ok(Some((record, _))) = self.database.read_point().replica(group) else { return 0 };
-        self.database.partition_stats(partition, record.generation).bytes_on_disk
+        self.database.bytes_on_disk(partition, record.generation)
     }
 }

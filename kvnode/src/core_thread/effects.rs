@@ -6,13 +6,15 @@
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
 
-use kvcore::event::Alarm;
+use kvcore::event::{Alarm, Refusal};
 use kvcore::message::{Implausible, PeerMessage};
-use kvcore::{Effect, GroupId, Level};
+use kvcore::{Effect, GroupId, Level, Reply};
 use metrics::counter;
 use placement::NodeId;
 
 use super::background::{Background, Job, WantedDigest};
+use super::load::LoadReport;
+use super::prefetch::Prefetcher;
 use crate::alarms::Alarms;
 use crate::clock;
 use crate::copy::{CopyControl, SnapshotReceiver};
@@ -31,6 +33,8 @@ pub(super) struct Executor {
     pub peers: Peers,
     pub sync: SyncThread,
     pub background: Background,
+    pub prefetcher: Prefetcher,
+    pub load: LoadReport,
     pub snapshots: SnapshotReceiver,
     pub alarms: Alarms,
     pub copies: CopyControl,
@@ -64,6 +68,9 @@ impl Executor {
             Effect::Reply { to, reply, steps } => {
                 // Whoever is answered may look at the tables at once.
                 self.groups.publish();
+                if let Reply::Refused(Refusal::Throttled(limit)) = reply {
+                    LoadReport::rejected(limit);
+                }
                 let spent = steps.and_then(|steps| Spent::of(&steps, clock::now()));
                 // Nodes of an earlier version would not understand it.
                 let spent = spent.filter(|_| self.level() >= Level::SECOND);
@@ -73,6 +80,8 @@ impl Executor {
             Effect::FetchEntries { group, low, high, bytes_max } => {
                 self.background.start(Job::FetchEntries { group, low, high, bytes_max });
             }
+            Effect::Prefetch(request) => self.prefetcher.start(request),
+            Effect::LoadChanged(load) => self.load.changed(load),
             Effect::BuildSnapshot { group } => self.background.start(Job::BuildSnapshot { group }),
             Effect::DropSnapshot { group: _, manifest } => {
                 self.background.start(Job::DropSnapshot { manifest: Box::new(manifest) });

@@ -3,6 +3,8 @@
 
 mod background;
 mod effects;
+mod load;
+mod prefetch;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,6 +31,8 @@ use storage::{Database, DiskGuard, StoreHandle, SyncThread, SyncWatch};
 
 use background::{Background, Workshop};
 use effects::Executor;
+use load::LoadReport;
+use prefetch::Prefetcher;
 
 /// Inputs handled in one turn: enough to share a sync widely, few enough that no turn is long.
 const INPUTS_PER_TURN_MAX: usize = 4096;
@@ -89,6 +93,8 @@ impl CoreThread {
                 newest_digests: Arc::default(),
                 builds: Lasting::default(),
             })?,
+            prefetcher: Prefetcher::new(database.clone(), handle.clone())?,
+            load: LoadReport::new(),
             snapshots: SnapshotReceiver::new(
                 ReceiverParts {
                     node: config.node,

@@ -113,7 +113,7 @@ pub fn of_request(error: RequestError, view: Option<&View>) -> Refusal {
             let detail = format!("{detail}{voters}");
             Problem::new(ProblemCode::NoLeader, detail).with_hint("kvctl status")
         }
-        RequestError::Overloaded => problem(ProblemCode::Overloaded),
+        RequestError::Overloaded | RequestError::Throttled(_) => problem(ProblemCode::Overloaded),
         RequestError::OutcomeUnknown => problem(ProblemCode::OutcomeUnknown),
         RequestError::KeyLength { bytes: 0 } => problem(ProblemCode::EmptyKey),
         RequestError::KeyLength { bytes: _ } => problem(ProblemCode::KeyTooLong),

@@ -28,9 +28,12 @@ const COUNTERS: &[(&str, &str)] = &[
         "ringkv_redis_commands_total",
         "Commands of Redis clients answered, by result: ok, error (of the client) or failed.",
     ),
+    ("ringkv_prefetched_rows_total", "Rows requested from disk in order to apply writes."),
+    ("ringkv_prefetches_total", "Times that a partition waited for disk reads to apply writes."),
     ("ringkv_snapshot_received_bytes_total", "Bytes of copies of partitions received."),
     ("ringkv_snapshot_sent_bytes_total", "Bytes of copies of partitions sent."),
     ("ringkv_store_background_errors_total", "Errors of RocksDB in the background."),
+    ("ringkv_writes_throttled_total", "Writes rejected by flow control, by limit."),
     ("ringkv_writes_total", "Writes of clients taken here by the leader of their partition."),
 ];
 
@@ -38,6 +41,9 @@ const COUNTERS: &[(&str, &str)] = &[
 const GAUGES: &[(&str, &str)] = &[
     ("ringkv_copies_running", "Copies of partitions under way, by direction."),
     ("ringkv_redis_connections", "Open connections of Redis clients."),
+    ("ringkv_refusing_entries", "1 while write pressure keeps the node from taking log entries."),
+    ("ringkv_store_blob_bytes", "Bytes of RocksDB's blob files, which hold large values."),
+    ("ringkv_store_blob_garbage_bytes", "Bytes of deleted and overwritten values in blob files."),
     ("ringkv_store_block_cache_bytes", "Bytes in RocksDB's block cache."),
     (
         "ringkv_store_delayed_write_bytes_per_second",
@@ -49,6 +55,10 @@ const GAUGES: &[(&str, &str)] = &[
     ("ringkv_store_memtable_bytes", "Bytes in memtables, by column family."),
     ("ringkv_store_pending_compaction_bytes", "Bytes that wait for compaction, by column family."),
     ("ringkv_store_writes_stopped", "1 while RocksDB takes no writes."),
+    (
+        "ringkv_write_pressure_ratio",
+        "Share of a flow control limit in use, by limit; 0 below 0.6, where writes start to slow.",
+    ),
 ];
 
 /// Names and meanings of distributions.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvcore::Event;
+use kvcore::flow::Pressure;
 use kvcore::message::DiskRoom;
 
 use crate::clock;
@@ -49,6 +50,20 @@ pub(super) async fn watch_disk(disk: Arc<DiskGuard>, database: Database, core: C
             }
             Ok(Err(_known)) => {}
             Err(_interrupted) => return,
+        }
+        tokio::time::sleep(DISK_POLL).await;
+    }
+}
+
+/// Tells the core how close the store is to stalling writes.
+pub(super) async fn watch_pressure(database: Database, core: CoreHandle) {
+    let mut told = Pressure::default();
+    loop {
+        let database = database.clone();
+        let look = tokio::task::spawn_blocking(move || database.pressure().if_felt());
+        let Ok(pressure) = look.await else { return };
+        if std::mem::replace(&mut told, pressure) != pressure {
+            core.deliver(Event::StorePressure(pressure)).await;
         }
         tokio::time::sleep(DISK_POLL).await;
     }

@@ -45,6 +45,9 @@ pub enum RequestError {
     /// A queue is full.
     #[error("the node is overloaded")]
     Overloaded,
+    /// Flow control: too few nodes of the partition keep up with writes.
+    #[error("writes are arriving faster than the nodes can store them: {0}")]
+    Throttled(kvcore::flow::Limit),
     /// The deadline passed, or the leader or the connection to it was lost, with the write on its way.
     #[error("the outcome of the write cannot be known")]
     OutcomeUnknown,
@@ -111,6 +114,7 @@ impl RequestError {
             | Self::NoLeader { .. }
             | Self::NoClusterLeader
             | Self::Overloaded
+            | Self::Throttled(_)
             | Self::KeyLength { .. }
             | Self::ValueTooLarge { .. }
             | Self::BatchTooLarge

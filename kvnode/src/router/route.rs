@@ -175,6 +175,7 @@ impl Router {
             | PeerRefusal::OtherCluster { .. } => Next::Ask(None),
             PeerRefusal::OutcomeUnknown => after_unknown(request),
             PeerRefusal::Overloaded => Next::Give(RequestError::Overloaded),
+            PeerRefusal::Throttled(limit) => Next::Give(RequestError::Throttled(limit)),
             PeerRefusal::DiskFull => Next::Give(RequestError::DiskFull),
             PeerRefusal::ReadOnly { until_ms } => Next::Give(RequestError::ReadOnly { until_ms }),
             PeerRefusal::Storage { reason } => Next::Give(RequestError::Storage { reason }),

@@ -277,6 +277,9 @@ pub enum PeerRefusal {
         /// Until when, in unix milliseconds.
         until_ms: u64,
     },
+    /// Too few nodes of the partition keep up with writes. Since feature level 7.
+    #[error("writes are throttled: {0}")]
+    Throttled(kvcore::flow::Limit),
 }
 
 impl PeerRequest {

@@ -488,10 +488,8 @@ fn a_damaged_file_of_a_copy_is_noticed_by_the_scan_and_by_the_cores_own_reads() 
     for (table, copy) in rotten_copies(&target) {
         // Opening reads the ends of files and the first record of each generation, no others.
         let (database, _) = open(copy.path());
-        let store = StoreHandle::new(database.clone());
-        let versions = (0..400_u32).map(|number| {
-            kvcore::storage::Store::head(&store, PARTITION, Generation(2), &number.to_be_bytes())
-        });
+        let versions = (0..400_u32)
+            .map(|number| database.get(PARTITION, Generation(2), &number.to_be_bytes()));
         let failed = versions.filter(Result::is_err).count();
         let digest = digest_in(&database, 2);
         assert_eq!(digest.is_err(), failed > 0, "{table:?}");

@@ -51,10 +51,8 @@ fn pages_follow_each_other_in_key_order() {
         fixture.put(2, key, record(2, b"another generation"));
     }
     let page = |prefix: &[u8], after: Option<&[u8]>, records_max, bytes_max| {
-        let record_bytes_max = usize::MAX;
-        let request = PageRequest { prefix, after, records_max, bytes_max, record_bytes_max };
-        let page =
-            fixture.database.read_point().pages().page(PARTITION, Generation(1), request).unwrap();
+        let request = PageRequest { after, records_max, bytes_max, ..page_of(prefix) };
+        let page = fixture.database.read_point().page(PARTITION, Generation(1), request).unwrap();
         let found: Vec<Bytes> = page.records.into_iter().map(|it| it.key).collect();
         (found, page.more)
     };

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use kvcore::cluster::{ClusterCommand, SettingsChange, ViewChange};
+use kvcore::partition::{Need, RecordHead};
 use kvcore::storage::{Store, WriteOp};
 use kvcore::{Generation, LogIndex, LogPosition, ReplicaId, Revision, Term, Version, codec};
 
@@ -38,9 +39,11 @@ fn a_reopened_store_tells_what_was_written() {
     assert_eq!(boot.tombstones, vec![(kvcore::GroupId::from_raw(77), ReplicaId(4))]);
     assert_eq!(boot.cluster, Some(view(5)));
     assert_eq!(boot.view, Some(view(6)));
-    let head = fixture.store.head(PARTITION, Generation(3), b"k").unwrap();
-    assert_eq!(head.map(|head| head.version), Some(Version(11)));
-    assert_eq!(fixture.store.head(PARTITION, Generation(3), b"other").unwrap(), None);
+    let head = |key: &[u8]| {
+        let row = fixture.database.get_part(PARTITION, Generation(3), key, Need::Head).unwrap();
+        row.map(|row| RecordHead::decode(&row).unwrap().version)
+    };
+    assert_eq!((head(b"k"), head(b"other")), (Some(Version(11)), None));
 }
 
 #[test]
@@ -140,9 +143,7 @@ fn sweeping_a_generation_gives_its_space_back() {
     }
     fixture.put(2, b"k", record(2, b"current"));
     fixture.flush();
-    let bytes = |generation| {
-        fixture.database.partition_stats(PARTITION, Generation(generation)).bytes_on_disk
-    };
+    let bytes = |generation| fixture.database.bytes_on_disk(PARTITION, Generation(generation));
     let before = bytes(1);
     assert!(before > 10_000_000, "{before} bytes before");
     sweep(&fixture.database, PARTITION, Generation(1)).unwrap();

@@ -14,15 +14,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::support::*;
 use crate::snapshot::{BuildError, ChunkDamage, ChunkError, InstallError, SnapshotInstaller};
-use crate::{Database, PageRequest, StorageSettings, StoreHandle};
-
-const EVERYTHING: PageRequest<'_> = PageRequest {
-    prefix: b"",
-    after: None,
-    records_max: 1000,
-    bytes_max: usize::MAX,
-    record_bytes_max: usize::MAX,
-};
+use crate::{Database, StorageSettings, StoreHandle};
 
 pub const FRESH: Generation = Generation(2);
 
@@ -106,7 +98,7 @@ fn rows_that_no_client_sees_travel_with_a_copy_and_go_with_its_generation() {
         assert_eq!((due.len(), next_ms), (10, 1010));
         assert_eq!(expired(1009, 4).unwrap().0, due[..4]);
         assert_eq!(expired(999, 4).unwrap(), (Vec::new(), 1000));
-        let page = target.database.read_point().pages().page(PARTITION, FRESH, EVERYTHING).unwrap();
+        let page = target.database.read_point().page(PARTITION, FRESH, page_of(b"")).unwrap();
         assert_eq!(page.records.len(), records as usize);
 
         sweep(&target.database, PARTITION, FRESH).unwrap();
@@ -170,9 +162,7 @@ fn an_installed_generation_is_durable_and_becomes_current_by_one_batch() {
     // Not made current: a crash sweeps it and keeps its number used.
     let (swept, boot) = open(target.crash().path());
     assert_eq!(boot.replicas[0].generation_max, FRESH);
-    assert!(
-        swept.read_point().pages().page(PARTITION, FRESH, EVERYTHING).unwrap().records.is_empty()
-    );
+    assert!(swept.read_point().page(PARTITION, FRESH, page_of(b"")).unwrap().records.is_empty());
 
     let mut target = target;
     target.write(vec![

@@ -20,7 +20,10 @@ use placement::{
 use raft::eraftpb::Entry;
 use tempfile::TempDir;
 
-use crate::{Database, Identity, OpenError, ReadPoint, StorageError, StorageSettings, StoreHandle};
+use crate::{
+    Database, Identity, OpenError, PageRequest, ReadPoint, StorageError, StorageSettings,
+    StoreHandle,
+};
 
 pub const PARTITION: PartitionId = PartitionId::new(7);
 
@@ -274,4 +277,16 @@ pub fn partition_digest(
     let digest =
         point.partition_digest(PARTITION, generation, state, bits, |_| ControlFlow::Continue(()));
     digest.map(|digest| digest.expect("nobody breaks it off"))
+}
+
+/// A request for the first thousand records with a prefix.
+pub fn page_of(prefix: &[u8]) -> PageRequest<'_> {
+    PageRequest {
+        prefix,
+        after: None,
+        records_max: 1000,
+        bytes_max: usize::MAX,
+        record_bytes_max: usize::MAX,
+        deadline: Instant::now() + Duration::from_secs(60),
+    }
 }

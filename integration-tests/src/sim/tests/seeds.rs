@@ -87,6 +87,9 @@ fn every_invariant_holds_in_every_weather() {
         ("cuts", counters.cuts),
         ("hanging syncs", counters.disk_stalls),
         ("entries fetched from disk", counters.fetches),
+        ("waits for rows from disk", counters.prefetches),
+        ("slow waits for rows from disk", counters.prefetches_slow),
+        ("nodes behind with their writes", counters.nodes_behind),
     ] {
         assert!(met >= MET_MIN, "the seeds met only {met} {what}");
     }

@@ -20,12 +20,13 @@ use crate::level::Level;
 use crate::message::{CopyFailure, Implausible, PeerMessage};
 use crate::node::{Core, CoreConfig};
 use crate::partition::{
-    PartitionDigest, PartitionDigestBuilder, PartitionState, Record, RecordHead, RecordMap,
+    Need, PartitionDigest, PartitionDigestBuilder, PartitionState, Record, RecordMap,
 };
 use crate::read_gate::ReadGate;
 use crate::settings::Settings;
 use crate::storage::{
-    Boot, BootReplica, Progress, ReplicaRecord, Store, StoreError, Unreadable, WriteBatch, WriteOp,
+    Boot, BootReplica, Prefetch, Progress, ReadError, ReplicaRecord, Store, StoreError, WriteBatch,
+    WriteOp,
 };
 use crate::time::Time;
 
@@ -41,6 +42,8 @@ pub struct MemoryStore {
     view: Option<Arc<ClusterState>>,
     /// Bytes of records that the largest batch has written.
     pub most_written: usize,
+    /// Whether every read misses the cache.
+    is_cold: bool,
 }
 
 impl MemoryStore {
@@ -113,22 +116,18 @@ impl MemoryStore {
 }
 
 impl Store for MemoryStore {
-    fn head(
-        &self,
-        partition: PartitionId,
-        generation: Generation,
-        key: &[u8],
-    ) -> Result<Option<RecordHead>, Unreadable> {
-        Ok(self.get(partition, generation, key).map(|record| record.head()))
-    }
-
     fn row(
         &self,
         partition: PartitionId,
         generation: Generation,
         key: &[u8],
-    ) -> Result<Option<Bytes>, Unreadable> {
-        Ok(self.records.get(&(partition, generation, Bytes::copy_from_slice(key))).cloned())
+        need: Need,
+    ) -> Result<Option<Bytes>, ReadError> {
+        if self.is_cold {
+            return Err(ReadError::NotInMemory);
+        }
+        let row = self.records.get(&(partition, generation, Bytes::copy_from_slice(key)));
+        Ok(row.map(|row| need.of(row)))
     }
 
     fn write(&mut self, batch: WriteBatch) -> Result<(), StoreError> {
@@ -196,6 +195,12 @@ pub struct Trio {
     pub raft_messages: usize,
     /// Messages that were not taken, with who sent them.
     pub refused: Vec<(NodeId, GroupId, Implausible)>,
+    /// All requests for rows so far, each with its node.
+    pub prefetches: Vec<(usize, Prefetch)>,
+    /// Answers to them that are held back; none while disks answer at once.
+    pub slow_reads: Option<Vec<(usize, Event<u64>)>>,
+    /// Entries with commands sent to each node so far.
+    pub entries_sent: [usize; 3],
 }
 
 pub fn node_id(number: usize) -> NodeId {
@@ -241,6 +246,9 @@ impl Trio {
             settings,
             raft_messages: 0,
             refused: Vec::new(),
+            prefetches: Vec::new(),
+            slow_reads: None,
+            entries_sent: [0; 3],
         };
         let state = founding_state(bits, level);
         for number in 0..3 {
@@ -286,6 +294,26 @@ impl Trio {
     pub fn start(&mut self, number: usize) {
         let store = self.stopped.remove(&number).expect("it was stopped");
         self.nodes[number] = self.boot(number, store);
+    }
+
+    /// From now on every read of a node misses its cache.
+    pub fn evict(&mut self, number: usize) {
+        self.nodes[number].store.is_cold = true;
+    }
+
+    /// Delivers the rows that were held back; disks answer at once from now on.
+    pub fn end_slow_reads(&mut self) {
+        for (number, event) in self.slow_reads.take().unwrap_or_default() {
+            self.tell(number, event);
+        }
+    }
+
+    /// Lets so much time go by.
+    pub fn run_for(&mut self, time: Duration) {
+        let until = self.now + time;
+        while self.now < until {
+            self.step();
+        }
     }
 
     /// Ten milliseconds go by.
@@ -342,6 +370,11 @@ impl Trio {
             Effect::Send { to, message } => {
                 self.raft_messages += usize::from(matches!(message, PeerMessage::Raft { .. }));
                 let to = usize::try_from(to.as_u128() - 1).expect("a small number");
+                if let PeerMessage::Raft { group, message } = &message
+                    && *group != GroupId::CLUSTER
+                {
+                    self.entries_sent[to] += message.entries.len();
+                }
                 let from = node_id(number);
                 mail.push_back((to, Event::Peer { from, messages: vec![message] }));
             }
@@ -354,6 +387,19 @@ impl Trio {
                 let range = (group, low.get())..(group, high.get());
                 let entries = node.store.log.range(range).map(|(_, it)| it.clone()).collect();
                 mail.push_back((number, Event::EntriesFetched { group, low, entries }));
+            }
+            Effect::Prefetch(request) => {
+                self.prefetches.push((number, request.clone()));
+                let ticket = request.ticket;
+                let rows = request.read_with(|generation, key| {
+                    let key = (ticket.partition, generation, Bytes::copy_from_slice(key));
+                    Ok(node.store.records.get(&key).cloned())
+                });
+                let answer = (number, Event::Prefetched { ticket, rows });
+                match &mut self.slow_reads {
+                    Some(held) => held.push(answer),
+                    None => mail.push_back(answer),
+                }
             }
             Effect::BuildSnapshot { group } => {
                 mail.push_back((number, Event::SnapshotBuilt { group, snapshot: None }));
@@ -384,6 +430,7 @@ impl Trio {
             Effect::MessageRefused { from, group, why } => self.refused.push((from, group, why)),
             Effect::DropSnapshot { .. }
             | Effect::SweepGeneration { .. }
+            | Effect::LoadChanged(_)
             | Effect::DataReplaced { .. }
             | Effect::LeaderChanged { .. }
             | Effect::ViewChanged(_) => {}

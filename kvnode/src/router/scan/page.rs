@@ -121,6 +121,9 @@ impl LocalStore {
                 let found = self.listings.threads.run(read).await;
                 found.map_err(|stopping| PeerRefusal::Storage { reason: stopping.to_string() })?
             };
+            if found.as_ref().is_err_and(|(_, error)| error.is_timeout()) {
+                return Err(PeerRefusal::Expired);
+            }
             let unreadable = found.as_ref().err().map(|(partition, error)| {
                 self.failed(*partition, error);
                 *partition
@@ -195,7 +198,6 @@ fn read(
     };
     let mut overdue = BTreeSet::new();
     let mut merge = Merge::default();
-    let mut pages = point.pages();
     let mut fill = |merge: &mut Merge<usize, _>,
                     place: usize,
                     after: Option<Bytes>|
@@ -207,8 +209,9 @@ fn read(
             records_max,
             bytes_max,
             record_bytes_max,
+            deadline,
         };
-        let page = pages.page(part.partition, part.generation, request);
+        let page = point.page(part.partition, part.generation, request);
         let page = page.map_err(|error| (part.partition, error))?;
         let last = page.records.last().map(|it| it.key.clone()).or(after);
         let mut items = Vec::with_capacity(page.records.len());
@@ -223,6 +226,9 @@ fn read(
         Ok(())
     };
     for place in 0..parts.len() {
+        if Instant::now() >= deadline {
+            return Ok(Found::TooLate);
+        }
         fill(&mut merge, place, range.after.clone())?;
     }
     let mut listed = Listed::default();

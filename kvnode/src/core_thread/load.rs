@@ -1,0 +1,58 @@
+//! What flow control does on this node, in metrics and in the log.
+
+use std::time::{Duration, Instant};
+
+use kvcore::flow::{Limit, Load, Pace};
+use metrics::{counter, gauge};
+
+/// Pressure comes and goes under a heavy load; it is logged at most this often.
+const LOG_EVERY: Duration = Duration::from_secs(60);
+
+/// Reports the node's load.
+#[derive(Debug)]
+pub(super) struct LoadReport {
+    /// The pace of which the log told last, and when.
+    logged: (Pace, Option<Instant>),
+}
+
+impl LoadReport {
+    pub fn new() -> Self {
+        for limit in Limit::ALL {
+            counter!("ringkv_writes_throttled_total", "limit" => limit.name()).increment(0);
+        }
+        let mut report = Self { logged: (Pace::KeepsUp, None) };
+        report.changed(Load::default());
+        report
+    }
+
+    pub fn changed(&mut self, load: Load) {
+        for limit in Limit::ALL {
+            let per_mille = if limit == load.pressure.limit { load.pressure.per_mille } else { 0 };
+            gauge!("ringkv_write_pressure_ratio", "limit" => limit.name())
+                .set(f64::from(per_mille) / 1000.0);
+        }
+        gauge!("ringkv_refusing_entries").set(u8::from(load.refuses_entries()));
+        let (logged, at) = self.logged;
+        let (limit, is_due) = (load.pressure.limit, at.is_none_or(|at| at.elapsed() >= LOG_EVERY));
+        match (logged, load.pace) {
+            (Pace::KeepsUp | Pace::Strained, Pace::Behind) => {
+                tracing::warn!(
+                    "this node is behind and takes no writes until it recovers: {limit}"
+                );
+            }
+            (Pace::KeepsUp, Pace::Strained) if is_due && load.pressure.per_mille > 0 => {
+                tracing::warn!("this node is under write pressure: {limit}");
+            }
+            (Pace::Strained | Pace::Behind, Pace::KeepsUp) => {
+                tracing::info!("this node keeps up with writes again");
+            }
+            _ => return,
+        }
+        self.logged = (load.pace, Some(Instant::now()));
+    }
+
+    /// A write was rejected.
+    pub fn rejected(limit: Limit) {
+        counter!("ringkv_writes_throttled_total", "limit" => limit.name()).increment(1);
+    }
+}

@@ -1,0 +1,181 @@
+//! Blob files, which hold large values from feature level 7 on: their sizes, and a check of their contents.
+//!
+//! Only garbage collection rewrites a blob file. RocksDB takes no write after a compaction that met damage, so the
+//! files are checked first.
+
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use kvcore::{Generation, Level};
+use placement::PartitionId;
+
+use super::database::Database;
+use super::error::{StorageError, chain};
+use super::keys::{self, Family, KeyRange};
+use super::read_point::ReadPoint;
+use super::wal::masked_crc32c;
+
+/// Layout of a blob file (`blob_log_format.h`): a header, records, a footer. A record starts with the lengths of its
+/// key and its value (8 bytes each), an expiry (8), a checksum of these (4) and a checksum of key and value (4).
+const FILE_HEADER_BYTES: usize = 30;
+const FILE_FOOTER_BYTES: usize = 32;
+const RECORD_HEADER_BYTES: usize = 32;
+const MAGIC: [u8; 4] = 2_395_959_u32.to_le_bytes();
+
+/// What the store knows of its blob files.
+#[derive(Debug)]
+pub(super) struct Blobs {
+    are_enabled: AtomicBool,
+    total: AtomicU64,
+    garbage: AtomicU64,
+}
+
+/// Bytes in blob files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct BlobBytes {
+    pub total: u64,
+    /// Of values that compactions have found to be deleted or overwritten.
+    pub garbage: u64,
+}
+
+/// One blob file. Numbers grow with time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct BlobFile {
+    pub number: u64,
+    pub bytes: u64,
+    pub path: PathBuf,
+}
+
+impl Blobs {
+    /// Of a store that was opened at this feature level.
+    pub fn new(level: Level) -> Self {
+        let are_enabled = AtomicBool::new(level >= Level::SEVENTH);
+        Self { are_enabled, total: AtomicU64::new(0), garbage: AtomicU64::new(0) }
+    }
+}
+
+impl BlobBytes {
+    pub fn live(self) -> u64 {
+        self.total.saturating_sub(self.garbage)
+    }
+}
+
+impl Database {
+    /// Starts to write blob files once the data directory has the feature level for them. Waits for the disk.
+    pub(super) fn follow_level(&self) {
+        let blobs = &self.inner.blobs;
+        if blobs.are_enabled.load(Ordering::Relaxed)
+            || self.inner.directory.level() < Level::SEVENTH
+        {
+            return;
+        }
+        let data = self.family(Family::Data);
+        match self.inner.db.set_options_cf(data, &[("enable_blob_files", "true")]) {
+            Ok(()) => blobs.are_enabled.store(true, Ordering::Relaxed),
+            Err(error) => tracing::debug!(%error, "cannot enable blob files yet"),
+        }
+    }
+
+    pub(super) fn has_blobs(&self) -> bool {
+        self.property(Family::Data, "rocksdb.num-blob-files") > 0
+    }
+
+    /// The sizes as of the last [`Database::measure_blobs`].
+    pub(super) fn blob_bytes(&self) -> BlobBytes {
+        let Blobs { total, garbage, .. } = &self.inner.blobs;
+        BlobBytes { total: total.load(Ordering::Relaxed), garbage: garbage.load(Ordering::Relaxed) }
+    }
+
+    /// Asks RocksDB for the sizes. It adds two numbers for each blob file under its mutex, as it does itself after
+    /// each flush and compaction: call this no more often than those happen.
+    pub(super) fn measure_blobs(&self) {
+        let Blobs { total, garbage, .. } = &self.inner.blobs;
+        let bytes = |name| self.property(Family::Data, name);
+        total.store(bytes("rocksdb.live-blob-file-size"), Ordering::Relaxed);
+        garbage.store(bytes("rocksdb.live-blob-file-garbage-size"), Ordering::Relaxed);
+    }
+
+    /// The blob files in the store's directory, the oldest first.
+    pub(super) fn blob_files(&self) -> io::Result<Vec<BlobFile>> {
+        let mut files = Vec::new();
+        for entry in fs::read_dir(self.inner.directory.store())? {
+            let entry = entry?;
+            let name = entry.file_name();
+            let number = name.to_str().and_then(|name| name.strip_suffix(".blob")?.parse().ok());
+            // One without metadata was deleted a moment ago.
+            if let Some(number) = number
+                && let Ok(found) = entry.metadata()
+            {
+                files.push(BlobFile { number, bytes: found.len(), path: entry.path() });
+            }
+        }
+        files.sort_unstable_by_key(|file| file.number);
+        Ok(files)
+    }
+
+    /// Reads all data, unless `go_on` says no. Returns `None` if all of it is readable. Otherwise it returns the
+    /// partitions whose replicas are affected, with the reasons; none if only data that waits to be swept is.
+    pub(super) fn unreadable_replicas(
+        &self,
+        go_on: &dyn Fn() -> bool,
+    ) -> Option<Vec<(PartitionId, String)>> {
+        let point = self.read_point();
+        if read_through(&point, keys::everything(), go_on).is_ok() && go_on() {
+            return None;
+        }
+        let check = |(partition, generation): (PartitionId, Generation)| {
+            let read = |it| read_through(&point, keys::data_range(partition, it), go_on);
+            let error = read(generation).and_then(|()| read(generation.system())).err()?;
+            Some((partition, chain(&error)))
+        };
+        Some(point.generations().into_iter().filter_map(check).collect())
+    }
+}
+
+fn read_through(
+    point: &ReadPoint,
+    range: KeyRange,
+    go_on: &dyn Fn() -> bool,
+) -> Result<(), StorageError> {
+    let mut iterator = point.scan(Family::Data, range);
+    while iterator.valid() && go_on() {
+        iterator.next();
+    }
+    point.check_end(&iterator, "checking large values")
+}
+
+/// Whether a blob file is complete and all its records match their checksums. A file that is gone does no harm.
+pub(super) fn is_intact(path: &Path) -> bool {
+    check(path).unwrap_or_else(|error| error.kind() == io::ErrorKind::NotFound)
+}
+
+fn check(path: &Path) -> io::Result<bool> {
+    let file = File::open(path)?;
+    let frame = (FILE_HEADER_BYTES + FILE_FOOTER_BYTES) as u64;
+    let Some(mut left) = file.metadata()?.len().checked_sub(frame) else { return Ok(false) };
+    let mut file = BufReader::with_capacity(1 << 20, file);
+    let mut header = [0; FILE_HEADER_BYTES];
+    file.read_exact(&mut header)?;
+    let mut record = Vec::new();
+    while left > 0 {
+        let mut head = [0; RECORD_HEADER_BYTES];
+        file.read_exact(&mut head)?;
+        let (lengths, _) = head.as_chunks::<8>();
+        let bytes = u64::from_le_bytes(lengths[0]).saturating_add(u64::from_le_bytes(lengths[1]));
+        let with_head = bytes.saturating_add(RECORD_HEADER_BYTES as u64);
+        if head[24..28] != masked_crc32c(&head[..24]) || with_head > left {
+            return Ok(false);
+        }
+        record.resize(bytes as usize, 0);
+        file.read_exact(&mut record)?;
+        if head[28..] != masked_crc32c(&record) {
+            return Ok(false);
+        }
+        left -= with_head;
+    }
+    let mut footer = [0; FILE_FOOTER_BYTES];
+    file.read_exact(&mut footer)?;
+    Ok(header.starts_with(&MAGIC) && footer[28..] == masked_crc32c(&footer[..28]))
+}

@@ -1,0 +1,102 @@
+//! Garbage collection of blob files: the live values of the oldest files move to new ones, a bounded amount at a time.
+
+use super::Obstacle;
+use crate::blobs::{self, BlobBytes, BlobFile};
+use crate::database::Database;
+use crate::keys::{self, Family};
+
+/// Less garbage than this is left alone.
+const GARBAGE_BYTES_MIN: u64 = 16 << 20;
+/// Bytes of blob files in a round. Level 0 waits while a round compacts the level below it.
+const ROUND_BYTES: u64 = 512 << 20;
+
+/// How much garbage is tolerated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Tolerance {
+    /// A third, while clients write: moving live values competes with them, and waiting leaves fewer to move.
+    Busy,
+    /// A tenth, on a node that is quiet or short of space.
+    Tight,
+}
+
+/// Whether a round is due. Once rounds have begun they continue down to half of what is tolerated. Each round also
+/// rewrites the table files, which has to be worth it.
+pub(super) fn is_due(
+    blobs: BlobBytes,
+    table_bytes: u64,
+    tolerance: Tolerance,
+    has_begun: bool,
+) -> bool {
+    let one_in = match tolerance {
+        Tolerance::Busy => 3,
+        Tolerance::Tight => 10,
+    };
+    let tolerated = (blobs.total + table_bytes) / one_in / if has_begun { 2 } else { 1 };
+    blobs.garbage >= tolerated.max(GARBAGE_BYTES_MIN)
+}
+
+/// How many of the oldest files fit into so many bytes; at least one.
+fn files_within(files: &[BlobFile], bytes_max: u64) -> usize {
+    let mut bytes = 0;
+    let fits = |file: &&BlobFile| {
+        bytes += file.bytes;
+        bytes <= bytes_max
+    };
+    files.iter().take_while(fits).count().max(1)
+}
+
+/// Rewrites the oldest blob files, up to the number `through` and within `bytes_max`. `available` is the free space
+/// on the disk. Returns the bytes of the files that went; 0 if there was none to rewrite.
+pub(super) fn round(
+    database: &Database,
+    through: u64,
+    bytes_max: u64,
+    available: u64,
+) -> Result<u64, Obstacle> {
+    let all = database.blob_files()?;
+    // The newest may be one that a flush is still writing.
+    let live = usize::try_from(database.property(Family::Data, "rocksdb.num-blob-files"));
+    let all = &all[..all.len().min(live.unwrap_or(usize::MAX))];
+    let wanted = &all[..all.partition_point(|file| file.number <= through)];
+    let Some(oldest) = wanted.first() else { return Ok(0) };
+    if available < oldest.bytes {
+        return Err(Obstacle::NoSpace);
+    }
+    // The old files go only when the round has ended, and RocksDB may move more than its share as new ones appear.
+    let round_bytes = ROUND_BYTES.max(2 * database.all_table_bytes(Family::Data));
+    let files = &wanted[..files_within(wanted, round_bytes.min(bytes_max).min(available / 3))];
+    let go_on = || !database.is_stopping();
+    if !files.iter().take_while(|_| go_on()).all(|file| blobs::is_intact(&file.path)) {
+        // Damage to garbage does no harm, unless a reader of an older state still keeps that value alive.
+        if let Some(replicas) = database.unreadable_replicas(&go_on) {
+            return Err(Obstacle::DamagedBlob(replicas));
+        }
+        if database.is_read() {
+            return Err(Obstacle::InUse);
+        }
+    }
+    let share = ((files.len() as f64 + 0.5) / all.len() as f64).min(1.0);
+    database.compact(Family::Data, &keys::everything(), Some(share));
+    database.measure_blobs();
+    Ok(files.iter().map(|file| file.bytes).sum())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_busy_node_tolerates_more_garbage_and_rounds_continue_below_where_they_began() {
+        let due = |garbage, tolerance, has_begun| {
+            let blobs = BlobBytes { total: 900 * MIB, garbage: garbage * MIB };
+            is_due(blobs, 0, tolerance, has_begun)
+        };
+        assert!(!due(299, Tolerance::Busy, false) && due(300, Tolerance::Busy, false));
+        assert!(!due(149, Tolerance::Busy, true) && due(150, Tolerance::Busy, true));
+        assert!(!due(89, Tolerance::Tight, false) && due(90, Tolerance::Tight, false));
+        let all_garbage = BlobBytes { total: 100 * MIB, garbage: 99 * MIB };
+        assert!(!is_due(all_garbage, 100_000 * MIB, Tolerance::Tight, false));
+    }
+}

@@ -1,0 +1,341 @@
+//! Decides which compaction is due, and runs it.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvcore::message::DiskRoom;
+use placement::PartitionId;
+
+use super::Obstacle;
+use super::blob_gc::{self, Tolerance};
+use super::deletions::{Allowance, Deletions, TOMBSTONES_MIN};
+use crate::database::Database;
+use crate::guard::DiskGuard;
+use crate::keys::{self, Family, KeyRange};
+use crate::options::BASE_LEVEL_BYTES;
+use crate::stats::FLUSH_BYTES_MIN;
+
+/// In a smaller store a few deletions are not followed up.
+const STORE_BYTES_MIN: u64 = 4 << 20;
+/// What the flushes and syncs around a compaction cost, as bytes.
+const OVERHEAD_BYTES: u64 = 16 << 20;
+/// A compaction of many partitions runs in about so many slices, each of at least [`SLICE_BYTES_MIN`]. Each slice
+/// begins with a flush and a compaction of level 0.
+const SLICES: u64 = 16;
+const SLICE_BYTES_MIN: u64 = 128 << 20;
+/// How often a compaction that costs too much is considered again.
+const RECONSIDER_EVERY: Duration = Duration::from_secs(5);
+/// A node is quiet if clients wrote less than this per second, over [`RECONSIDER_EVERY`].
+const QUIET_BYTES_PER_SECOND: f64 = (1 << 20) as f64;
+/// The pause after garbage collection has met an obstacle; doubled each time in a row.
+const RETRY_MIN: Duration = Duration::from_secs(5);
+const RETRY_MAX: Duration = Duration::from_secs(3600);
+
+/// Runs the compactions that RocksDB does not start by itself. It needs a thread of its own.
+#[derive(Debug)]
+pub struct Compactor {
+    database: Database,
+    disk: Arc<DiskGuard>,
+    allowance: Allowance,
+    deletions_not_before: Instant,
+    /// Whether the disk has been looked at since the start.
+    has_started: bool,
+    /// When the rate of writes was measured last, and the bytes written until then.
+    written: (Instant, u64),
+    is_quiet: bool,
+    /// RocksDB's number of the set of files in which blobs were measured last.
+    measured: u64,
+    is_collecting: bool,
+    /// Blob files up to this number are rewritten whatever garbage they are known to hold.
+    rewrite_through: Option<u64>,
+    blobs_not_before: Instant,
+    retry: Duration,
+}
+
+impl Compactor {
+    /// A compactor for a store on this disk.
+    #[must_use]
+    pub fn new(database: Database, disk: Arc<DiskGuard>) -> Self {
+        let now = Instant::now();
+        Self {
+            database,
+            disk,
+            allowance: Allowance::new(now),
+            deletions_not_before: now,
+            has_started: false,
+            written: (now, 0),
+            is_quiet: false,
+            measured: 0,
+            is_collecting: false,
+            rewrite_through: None,
+            blobs_not_before: now,
+            retry: RETRY_MIN,
+        }
+    }
+
+    /// Does what is due at `now`, which may take long; to be called a few times a second. Returns the partitions
+    /// whose replicas were found to be damaged, with the reasons.
+    pub fn step(&mut self, now: Instant) -> Vec<(PartitionId, String)> {
+        self.database.follow_level();
+        self.measure(now);
+        let is_requested = self.database.compaction_work().requested.running;
+        let outcome = if is_requested { self.run_requested() } else { self.run_due(now) };
+        match outcome {
+            Err(Obstacle::DamagedBlob(replicas)) => replicas,
+            Err(_) | Ok(()) => Vec::new(),
+        }
+    }
+
+    fn measure(&mut self, now: Instant) {
+        let files = self.database.property(Family::Data, "rocksdb.current-super-version-number");
+        if std::mem::replace(&mut self.measured, files) != files {
+            self.database.measure_blobs();
+        }
+        let (at, before) = self.written;
+        if now - at >= RECONSIDER_EVERY {
+            let bytes = self.database.compaction_work().written_bytes;
+            self.is_quiet =
+                (bytes - before) as f64 / (now - at).as_secs_f64() < QUIET_BYTES_PER_SECOND;
+            self.written = (now, bytes);
+        }
+    }
+
+    fn run_due(&mut self, now: Instant) -> Result<(), Obstacle> {
+        // Which keys were deleted before the start is not known.
+        if !self.has_started && self.disk.check(0)? != DiskRoom::Enough {
+            self.compact_partitions(&self.all_partitions(), |_| {})?;
+        }
+        self.has_started = true;
+        self.follow_deletions(now)?;
+        if now < self.blobs_not_before {
+            return Ok(());
+        }
+        let collected = self.collect_garbage();
+        if let Err(obstacle) = &collected {
+            tracing::warn!("cannot reclaim the space in blob files: {obstacle}");
+            self.blobs_not_before = now + self.retry;
+        }
+        self.retry = if collected.is_ok() { RETRY_MIN } else { (self.retry * 2).min(RETRY_MAX) };
+        collected
+    }
+
+    fn follow_deletions(&mut self, now: Instant) -> Result<(), Obstacle> {
+        let is_short = self.disk.room() != DiskRoom::Enough;
+        let (want_flush, due) = {
+            let work = self.database.compaction_work();
+            let is_due = work.uncompacted.want_compaction(now, is_short)
+                && (is_short || now >= self.deletions_not_before);
+            (work.unflushed.want_flush(now), is_due.then(|| work.uncompacted.clone()))
+        };
+        if let Some(deletions) = due {
+            self.check_obstacles()?;
+            if is_short || self.is_worth_compacting(&deletions, now) {
+                let deletions = std::mem::take(&mut self.database.compaction_work().uncompacted);
+                let outcome = self.compact_partitions(&deletions.partitions, |_| {});
+                if outcome.is_err() {
+                    let mut work = self.database.compaction_work();
+                    work.uncompacted.note(deletions.count, now);
+                    work.uncompacted.partitions.extend(deletions.partitions);
+                }
+                return outcome;
+            }
+            self.deletions_not_before = now + RECONSIDER_EVERY;
+        }
+        if want_flush {
+            self.check_obstacles()?;
+            // RocksDB compacts a file that is dense with tombstones by itself.
+            self.flush(&[Family::Data]);
+        }
+        Ok(())
+    }
+
+    fn is_worth_compacting(&mut self, deletions: &Deletions, now: Instant) -> bool {
+        let database = &self.database;
+        let tables = database.all_table_bytes(Family::Data);
+        let stored = tables + database.blob_bytes().live() + database.memtable_bytes(Family::Data);
+        if stored < STORE_BYTES_MIN && deletions.count < TOMBSTONES_MIN {
+            return false;
+        }
+        let rows = database.property(Family::Data, "rocksdb.estimate-num-keys");
+        let freed = (stored / (rows + deletions.count).max(1)).saturating_mul(deletions.count);
+        let affected: u64 = deletions.partitions.iter().map(|it| self.bytes_of(*it)).sum();
+        let rewritten = (affected + BASE_LEVEL_BYTES).min(tables)
+            + database.all_table_bytes(Family::Log)
+            + OVERHEAD_BYTES;
+        self.allowance.take(rewritten, freed, now)
+    }
+
+    /// Compacts partitions, then the Raft logs, which hold the same values once more. `report` hears of the bytes of
+    /// table files that are done.
+    fn compact_partitions(
+        &self,
+        partitions: &BTreeSet<PartitionId>,
+        report: impl Fn(u64),
+    ) -> Result<(), Obstacle> {
+        self.check_obstacles()?;
+        self.flush(&Family::ALL);
+        let data = self.slices(partitions).into_iter().map(|it| (Family::Data, it));
+        let others = [Family::Log, Family::Meta]
+            .map(|family| (family, (keys::everything(), self.database.all_table_bytes(family))));
+        // The logs first: little of them is live, so they make room for the rest.
+        for (family, (range, bytes)) in others.into_iter().chain(data) {
+            self.check_obstacles()?;
+            self.database.compact(family, &range, None);
+            self.database.measure_blobs();
+            report(bytes);
+        }
+        Ok(())
+    }
+
+    /// Ranges that cover the partitions, with the bytes of their table files. A range includes other partitions where
+    /// those are small.
+    fn slices(&self, partitions: &BTreeSet<PartitionId>) -> Vec<(KeyRange, u64)> {
+        let all = self.database.all_table_bytes(Family::Data);
+        let bytes_max = match self.disk.room() {
+            DiskRoom::Enough => SLICE_BYTES_MIN.max(all / SLICES),
+            // What a slice writes has to fit beside what it reads.
+            DiskRoom::Low | DiskRoom::Full => self.disk.reserve() / 4,
+        };
+        let mut slices: Vec<(KeyRange, u64)> = Vec::new();
+        for &partition in partitions {
+            let own = keys::partitions_range(partition, partition);
+            let bytes = self.bytes_of(partition);
+            if let Some((slice, slice_bytes)) = slices.last_mut() {
+                let gap = KeyRange { from: slice.to.clone(), to: own.from.clone() };
+                let gap = self.database.table_bytes(Family::Data, &gap);
+                if gap <= SLICE_BYTES_MIN && *slice_bytes + gap + bytes <= bytes_max {
+                    (slice.to, *slice_bytes) = (own.to, *slice_bytes + gap + bytes);
+                    continue;
+                }
+            }
+            slices.push((own, bytes));
+        }
+        slices
+    }
+
+    fn collect_garbage(&mut self) -> Result<(), Obstacle> {
+        let database = &self.database;
+        if database.has_damage() {
+            return Ok(());
+        }
+        if std::mem::take(&mut database.compaction_work().has_hidden_garbage) {
+            self.rewrite_through = database.blob_files()?.last().map(|file| file.number);
+        }
+        if let Some(through) = self.rewrite_through {
+            if self.blob_round(through, u64::MAX)? == 0 {
+                self.rewrite_through = None;
+            }
+            return Ok(());
+        }
+        let blobs = database.blob_bytes();
+        let (tolerance, bytes_max) = match self.is_quiet || self.disk.room() != DiskRoom::Enough {
+            true => (Tolerance::Tight, u64::MAX),
+            // The values in the newer half have had little time to be overwritten.
+            false => (Tolerance::Busy, blobs.total / 2),
+        };
+        self.is_collecting = blobs.garbage > 0 && {
+            let tables = database.all_table_bytes(Family::Data);
+            blob_gc::is_due(blobs, tables, tolerance, self.is_collecting)
+        };
+        if self.is_collecting {
+            self.blob_round(u64::MAX, bytes_max)?;
+        }
+        Ok(())
+    }
+
+    /// Runs a round of garbage collection, and waits until its files have gone.
+    fn blob_round(&self, through: u64, bytes_max: u64) -> Result<u64, Obstacle> {
+        /// An iterator keeps the files that it may read; most end far sooner.
+        const READERS_END: Duration = Duration::from_secs(60);
+        const POLL: Duration = Duration::from_millis(50);
+        self.check_obstacles()?;
+        let oldest = self.database.blob_files()?.into_iter().next();
+        let available = self.disk.space()?.available;
+        let bytes = blob_gc::round(&self.database, through, bytes_max, available)?;
+        let began = Instant::now();
+        while bytes > 0 && oldest.as_ref().is_some_and(|file| file.path.exists()) {
+            self.check_obstacles()?;
+            if began.elapsed() > READERS_END {
+                return Err(Obstacle::InUse);
+            }
+            std::thread::sleep(POLL);
+        }
+        Ok(bytes)
+    }
+
+    fn run_requested(&mut self) -> Result<(), Obstacle> {
+        let outcome = self.compact_everything();
+        let after = self.disk_bytes();
+        let mut work = self.database.compaction_work();
+        let progress = &mut work.requested;
+        (progress.running, progress.disk_bytes_after) = (false, after);
+        match &outcome {
+            Ok(()) => progress.bytes_done = progress.bytes_total,
+            Err(obstacle) => progress.error = Some(obstacle.to_string()),
+        }
+        let before = progress.disk_bytes_before;
+        drop(work);
+        match &outcome {
+            Ok(()) => tracing::info!(before, after, "the requested compaction has finished"),
+            Err(obstacle) => tracing::warn!("the requested compaction failed: {obstacle}"),
+        }
+        outcome
+    }
+
+    fn compact_everything(&self) -> Result<(), Obstacle> {
+        let database = &self.database;
+        let before = self.disk_bytes();
+        database.compaction_work().requested.disk_bytes_before = before;
+        self.check_obstacles()?;
+        self.flush(&Family::ALL);
+        let blobs = database.blob_files()?;
+        let tables: u64 = Family::ALL.into_iter().map(|it| database.all_table_bytes(it)).sum();
+        let total = tables + blobs.iter().map(|file| file.bytes).sum::<u64>();
+        database.compaction_work().requested.bytes_total = total;
+        let report = |bytes: u64| {
+            let progress = &mut database.compaction_work().requested;
+            progress.bytes_done = (progress.bytes_done + bytes).min(total);
+        };
+        self.compact_partitions(&self.all_partitions(), report)?;
+        let through = blobs.last().map_or(0, |file| file.number);
+        while let bytes @ 1.. = self.blob_round(through, u64::MAX)? {
+            report(bytes);
+        }
+        self.check_obstacles()
+    }
+
+    /// The partitions that have a replica here. The data of others is swept, and compacted then.
+    fn all_partitions(&self) -> BTreeSet<PartitionId> {
+        self.database.read_point().generations().into_iter().map(|(it, _)| it).collect()
+    }
+
+    fn bytes_of(&self, partition: PartitionId) -> u64 {
+        self.database.table_bytes(Family::Data, &keys::partitions_range(partition, partition))
+    }
+
+    fn flush(&self, families: &[Family]) {
+        self.database.compaction_work().unflushed = Deletions::default();
+        self.database.flush(families);
+    }
+
+    fn check_obstacles(&self) -> Result<(), Obstacle> {
+        if self.database.is_stopping() {
+            Err(Obstacle::Stopping)
+        } else if self.database.has_damage() {
+            Err(Obstacle::DamagedTable)
+        } else if self.disk.space()?.available < FLUSH_BYTES_MIN {
+            Err(Obstacle::NoSpace)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Bytes of the store's files, without those that wait to be deleted.
+    fn disk_bytes(&self) -> u64 {
+        let entries = fs::read_dir(self.database.inner.directory.store()).into_iter().flatten();
+        let kept = entries.flatten().filter(|entry| !crate::trash::is_trash(&entry.path()));
+        kept.filter_map(|entry| entry.metadata().ok()).map(|found| found.len()).sum()
+    }
+}

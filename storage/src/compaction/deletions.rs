@@ -1,0 +1,105 @@
+//! The deletions that no compaction has followed yet, and when one is worth its cost.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use placement::PartitionId;
+
+/// A burst of deletions has ended after a pause of this length.
+const PAUSE: Duration = Duration::from_millis(1500);
+/// Deletions that never pause are flushed this often. So are they compacted on a disk that is short of space.
+const FLUSH_EVERY: Duration = Duration::from_secs(10);
+/// Deletions that never pause are compacted at most this often.
+const COMPACT_EVERY: Duration = Duration::from_secs(60);
+/// Tombstones in the memtables that are worth a flush: a listing walks over them in a quarter of a millisecond.
+pub(super) const TOMBSTONES_MIN: u64 = 1000;
+/// Bytes that may be rewritten for each byte that is expected to come back.
+const REWRITTEN_PER_BYTE_FREED: u64 = 8;
+/// Bytes per second that may be rewritten on top, since a deleted value may be far larger than the average.
+const ALLOWANCE_PER_SECOND: u64 = 1 << 20;
+const ALLOWANCE_MAX: u64 = 2 << 30;
+
+/// Deletions of clients' keys.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Deletions {
+    pub partitions: BTreeSet<PartitionId>,
+    pub count: u64,
+    /// When the first and the last one happened.
+    times: Option<(Instant, Instant)>,
+}
+
+impl Deletions {
+    pub fn note(&mut self, count: u64, now: Instant) {
+        self.count += count;
+        self.times = Some((self.times.map_or(now, |(first, _)| first), now));
+    }
+
+    /// Whether these tombstones should leave the memtables.
+    pub fn want_flush(&self, now: Instant) -> bool {
+        self.count >= TOMBSTONES_MIN && self.have_settled(now, FLUSH_EVERY)
+    }
+
+    /// Whether it is time to consider a compaction.
+    pub fn want_compaction(&self, now: Instant, is_short_of_space: bool) -> bool {
+        self.have_settled(now, if is_short_of_space { FLUSH_EVERY } else { COMPACT_EVERY })
+    }
+
+    fn have_settled(&self, now: Instant, wait_max: Duration) -> bool {
+        self.times.is_some_and(|(first, last)| now - last >= PAUSE || now - first >= wait_max)
+    }
+}
+
+/// Limits the writes that compactions after deletions cause.
+#[derive(Debug)]
+pub(super) struct Allowance {
+    bytes: u64,
+    at: Instant,
+}
+
+impl Allowance {
+    pub fn new(now: Instant) -> Self {
+        Self { bytes: ALLOWANCE_MAX, at: now }
+    }
+
+    /// Whether so many bytes may be rewritten in order to free about so many. If so, they are accounted for.
+    pub fn take(&mut self, rewritten: u64, freed: u64, now: Instant) -> bool {
+        let seconds = (now - self.at).as_secs();
+        self.at += Duration::from_secs(seconds);
+        self.bytes = (self.bytes + seconds * ALLOWANCE_PER_SECOND).min(ALLOWANCE_MAX);
+        let unearned = rewritten.saturating_sub(freed.saturating_mul(REWRITTEN_PER_BYTE_FREED));
+        self.bytes.checked_sub(unearned).map(|left| self.bytes = left).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn deletions_are_followed_up_after_a_pause_and_also_if_they_never_pause() {
+        let (start, mut deletions) = (Instant::now(), Deletions::default());
+        assert!(!deletions.want_compaction(start + 3600 * SECOND, true));
+        deletions.note(1, start);
+        assert!(!deletions.want_compaction(start + SECOND, false));
+        assert!(deletions.want_compaction(start + 2 * SECOND, false));
+        assert!(!deletions.want_flush(start + 2 * SECOND), "one tombstone slows no listing");
+        let now = start + 10 * SECOND;
+        deletions.note(TOMBSTONES_MIN, now);
+        assert!(deletions.want_flush(now) && deletions.want_compaction(now, true));
+        assert!(!deletions.want_compaction(now, false));
+    }
+
+    #[test]
+    fn few_deletions_cause_a_bounded_rate_of_writes_and_many_are_always_followed_up() {
+        let start = Instant::now();
+        let mut allowance = Allowance::new(start);
+        assert!(!allowance.take(600 * GIB, 1000, start));
+        assert!(allowance.take(2 * GIB, 0, start));
+        assert!(!allowance.take(GIB, 0, start + 1000 * SECOND));
+        assert!(allowance.take(GIB, 0, start + 1024 * SECOND));
+        assert!(allowance.take(600 * GIB, 75 * GIB, start + 1024 * SECOND));
+    }
+}
