@@ -38,5 +38,11 @@ fuzz_target!(|input: &[u8]| {
     let Ok(text) = std::str::from_utf8(input) else { return };
     let _ = (Token::parse(text), parse_fingerprint(text), text.parse::<credentials::NodeSpec>());
     let arguments = ["kvnode", "--config", "file"].map(Into::into);
-    let _ = kvnode::config::load(arguments, |_| None, |_| Ok(text.to_owned()));
+    let machine = kvnode::config::Machine {
+        memory_bytes: 4 << 30,
+        memory_source: kvnode::config::MemorySource::Physical,
+        cpus: 4,
+        descriptors: 65_536,
+    };
+    let _ = kvnode::config::load(arguments, |_| None, |_| Ok(text.to_owned()), &machine);
 });

@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
-use crate::config::{self, Config, ConfigError, HostPort, Invocation};
+use crate::config::{self, Config, ConfigError, HostPort, Invocation, Machine};
 use crate::http::problem::chain;
 use crate::http::{App, AuditLog, Face, HttpSecurity, serve};
 use crate::listen;
@@ -105,7 +105,10 @@ pub fn run_with(arguments: Vec<OsString>, hooks: TestHooks) -> ! {
 fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
     let environment = |name: &str| std::env::var_os(name);
     let read_file = |path: &Path| std::fs::read_to_string(path);
-    match config::load(arguments, environment, read_file)? {
+    // First, because the default of `open_files_max` follows the raised limit.
+    let raised = raise_descriptor_limit();
+    let machine = Machine::detect();
+    match config::load(arguments, environment, read_file, &machine)? {
         Invocation::Print(text) => {
             let mut output = std::io::stdout();
             let printed = output.write_all(text.as_bytes()).and_then(|()| output.flush());
@@ -113,7 +116,10 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
         }
         Invocation::Run(config) => {
             logging::start(&config.log_level, config.log_format)?;
-            raise_descriptor_limit();
+            if let Err(error) = raised {
+                let current = machine.descriptors;
+                tracing::warn!(%error, current, "cannot raise the limit of open files");
+            }
             let mut builder = tokio::runtime::Builder::new_multi_thread();
             builder.enable_all().thread_name("kvnode-io");
             if config.worker_threads > 0 {
@@ -122,7 +128,7 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
             let runtime = builder
                 .build()
                 .map_err(|source| Failure::Runtime { rule: "cannot start the runtime", source })?;
-            let ended = runtime.block_on(Box::pin(serve_until_stopped(&config, hooks)));
+            let ended = runtime.block_on(Box::pin(serve_until_stopped(&config, &machine, hooks)));
             // Blocking calls that are left over must not hold up the end.
             runtime.shutdown_background();
             ended
@@ -130,7 +136,11 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
     }
 }
 
-async fn serve_until_stopped(config: &Config, hooks: TestHooks) -> Result<(), Failure> {
+async fn serve_until_stopped(
+    config: &Config,
+    machine: &Machine,
+    hooks: TestHooks,
+) -> Result<(), Failure> {
     let no_signals = |source| Failure::Runtime { rule: "cannot wait for signals", source };
     let mut terminate = signal(SignalKind::terminate()).map_err(no_signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(no_signals)?;
@@ -149,6 +159,7 @@ async fn serve_until_stopped(config: &Config, hooks: TestHooks) -> Result<(), Fa
         data_dir = %config.data_dir.display(),
         "starting"
     );
+    log_sizing(config, machine);
     let socket = take(config.client_addr)?;
     let listened = socket.1.local_addr().unwrap_or(config.client_addr);
     let redis_socket = config.redis_addr.map(take).transpose()?;
@@ -226,6 +237,32 @@ fn listen((address, socket): (SocketAddr, TcpSocket)) -> Result<TcpListener, Fai
     listen::listen(socket).map_err(|source| Failure::Listen { address, source })
 }
 
+/// Logs what the machine has, and the effective values of the settings that follow it.
+fn log_sizing(config: &Config, machine: &Machine) {
+    tracing::info!(
+        memory = %format_args!("{}MiB", machine.memory_bytes >> 20),
+        memory_source = %machine.memory_source,
+        cpus = machine.cpus,
+        descriptors = machine.descriptors,
+        "resources detected"
+    );
+    tracing::info!(
+        nodes_per_machine = config.nodes_per_machine,
+        memory_bytes = %config.memory_bytes,
+        block_cache_bytes = %config.block_cache_bytes,
+        memtable_bytes = %config.memtable_bytes,
+        wal_bytes_max = %config.wal_bytes_max,
+        bodies_bytes_max = %config.bodies_bytes_max,
+        answers_bytes_max = %config.answers_bytes_max,
+        background_jobs = config.background_jobs,
+        open_files_max = config.open_files_max,
+        "sizes chosen"
+    );
+    if let Some(warning) = config.memory_warning(machine) {
+        tracing::warn!("{warning}");
+    }
+}
+
 fn tell_started(node: &Node, client_address: SocketAddr, redis_address: Option<SocketAddr>) {
     let epoch = node.view().load().map(|view| view.epoch().get());
     let of_partition = |it: &(GroupId, _, _)| it.0.partition().is_some();
@@ -300,10 +337,8 @@ fn end_the_process_on_panic() {
 }
 
 /// Connections and the store's files need more descriptors than many systems give at first.
-fn raise_descriptor_limit() {
+fn raise_descriptor_limit() -> rustix::io::Result<()> {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    if let Err(error) = setrlimit(Resource::Nofile, raised) {
-        tracing::warn!(%error, current = limit.current, "cannot raise the limit of open files");
-    }
+    setrlimit(Resource::Nofile, raised)
 }

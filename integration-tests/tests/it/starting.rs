@@ -82,6 +82,33 @@ fn the_printed_configuration_is_one_that_a_node_reads() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[test]
+fn open_files_follow_the_raised_descriptor_limit() -> anyhow::Result<()> {
+    let printed = Command::new("sh")
+        .args(["-c", r#"ulimit -S -n 100 && ulimit -H -n 1000 && exec "$0" --print-config"#])
+        .arg(find_program("kvnode", "KVNODE")?)
+        .output()?;
+    let text = String::from_utf8_lossy(&printed.stdout);
+    ensure!(text.contains("\nopen_files_max = 250\n"), "{printed:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_start_logs_the_resources_and_the_sizes() -> anyhow::Result<()> {
+    let arguments = ["--memory-bytes=1GiB", "--memtable-bytes=100MiB"].map(str::to_owned).into();
+    let options = ClusterOptions { nodes: 1, zones: 1, arguments, ..Default::default() };
+    let cluster = Cluster::start_unfounded(options).await?;
+    let log = cluster.node(0).log();
+    for part in [
+        "memory_source=",
+        "nodes_per_machine=12 memory_bytes=1GiB",
+        "block_cache_bytes=256MiB memtable_bytes=100MiB wal_bytes_max=150MiB",
+    ] {
+        ensure!(log.contains(part), "{part:?} is missing: {log}");
+    }
+    cluster.finish()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_has_one_node_at_a_time() -> anyhow::Result<()> {
     let options = ClusterOptions { nodes: 1, zones: 1, ..Default::default() };

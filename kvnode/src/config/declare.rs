@@ -9,6 +9,8 @@ use kvcore::partition::Limits;
 use placement::{NodeName, Weight, Zone};
 
 use super::error::ConfigError;
+use super::machine::Machine;
+use super::sizing::{self, MEMORY_BYTES_MIN};
 use super::value::{ByteSize, HostPort, Setting, Shape};
 use crate::http::HttpLimits;
 use crate::logging::LogFormat;
@@ -19,6 +21,9 @@ const SEEDS_MAX: usize = 64;
 
 /// Most threads for the network: far more than processors help.
 const WORKER_THREADS_MAX: usize = 1024;
+
+/// Highest limit on compactions: far more than any disk writes, and safe in RocksDB's signed arithmetic.
+const COMPACTION_BYTES_PER_SECOND_MAX: u64 = 1 << 40;
 
 /// What is known of a setting beside its value.
 #[derive(Clone, Copy, Debug)]
@@ -38,8 +43,18 @@ pub(super) trait Source {
     fn value<T: Setting>(&self, key: &Key) -> Result<Option<T>, ConfigError>;
 }
 
+/// A source in which nothing is set.
+struct Unset;
+
+impl Source for Unset {
+    fn value<T: Setting>(&self, _: &Key) -> Result<Option<T>, ConfigError> {
+        Ok(None)
+    }
+}
+
+/// Declares the settings. A default may use the machine and the effective value of any setting above it.
 macro_rules! settings {
-    ($($(#[doc = $doc:literal])+ $name:ident: $kind:ty = $default:expr;)+) => {
+    (on $machine:ident; $($(#[doc = $doc:literal])+ $name:ident: $kind:ty = $default:expr;)+) => {
         /// The effective configuration.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct Config {
@@ -56,16 +71,22 @@ macro_rules! settings {
 
         impl Config {
             /// What holds where nothing is set.
-            pub(super) fn defaults() -> Self {
-                Self { $($name: $default,)+ }
+            pub(super) fn defaults(machine: &Machine) -> Self {
+                Self::gather(&Unset, machine).expect("there is no value to reject")
             }
 
-            /// Takes each setting from where it is given, without looking at the others.
-            pub(super) fn gather(source: &impl Source) -> Result<Self, ConfigError> {
+            /// Takes each setting from where it is given, or else its default.
+            pub(super) fn gather(
+                source: &impl Source,
+                $machine: &Machine,
+            ) -> Result<Self, ConfigError> {
                 let mut keys = KEYS.iter();
                 let mut next = || keys.next().expect("one key for each setting");
-                let defaults = Self::defaults();
-                Ok(Self { $($name: source.value(next())?.unwrap_or(defaults.$name),)+ })
+                $(let $name: $kind = match source.value(next())? {
+                    Some(value) => value,
+                    None => $default,
+                };)+
+                Ok(Self { $($name,)+ })
             }
 
             /// The settings as TOML values, in order; `None` for those without a value.
@@ -78,6 +99,8 @@ macro_rules! settings {
 }
 
 settings! {
+    on machine;
+
     /// Name of the node, unique in the cluster; defaults to the host name.
     name: NodeName = default_name();
     /// Zone (failure domain) of the node. Copies of a partition are placed in different zones.
@@ -110,12 +133,19 @@ settings! {
     /// File to which each call of an operator is written, as a line of JSON.
     audit_file: Option<PathBuf> = None;
 
+    /// Number of nodes that share this machine or container; each plans with its share of the memory and CPUs.
+    nodes_per_machine: usize = 1;
+    /// Memory that the node plans with, including the page cache; not a hard limit. It defaults to the physical memory
+    /// or the cgroup's limit, divided by nodes_per_machine.
+    memory_bytes: ByteSize = sizing::memory(machine, nodes_per_machine);
+
     /// Maximum size of a value, up to 16MiB; must be the same on all nodes.
     value_bytes_max: ByteSize = ByteSize::of(HttpLimits::default().value_bytes_max);
-    /// Maximum memory for request bodies.
-    bodies_bytes_max: ByteSize = ByteSize::of(HttpLimits::default().bodies_bytes_max);
-    /// Maximum memory for large values that are being sent to clients.
-    answers_bytes_max: ByteSize = ByteSize::of(HttpLimits::default().answers_bytes_max);
+    /// Maximum memory for request bodies; defaults to 1/16 of memory_bytes, from 32MiB to 256MiB.
+    bodies_bytes_max: ByteSize = sizing::http_budget(memory_bytes);
+    /// Maximum memory for large values that are being sent to clients; defaults to 1/16 of memory_bytes, from 32MiB to
+    /// 256MiB.
+    answers_bytes_max: ByteSize = sizing::http_budget(memory_bytes);
     /// Maximum number of client connections.
     connections_max: usize = HttpLimits::default().connections_max;
     /// Maximum number of concurrent long polls.
@@ -151,18 +181,20 @@ settings! {
 
     /// Refuse writes when less disk space than this is free.
     disk_reserve_bytes: ByteSize = ByteSize::of(512 << 20);
-    /// Size of the RocksDB block cache.
-    block_cache_bytes: ByteSize = ByteSize::of(StorageSettings::default().block_cache_bytes);
-    /// Maximum memory for RocksDB memtables.
-    memtable_bytes: ByteSize = ByteSize::of(StorageSettings::default().memtable_bytes);
-    /// Maximum size of the RocksDB write-ahead log, which is replayed when the node starts.
-    wal_bytes_max: ByteSize = ByteSize::of_u64(StorageSettings::default().wal_bytes_max);
-    /// Maximum number of files that RocksDB keeps open.
-    open_files_max: u16 = u16::try_from(StorageSettings::default().open_files_max)
-        .expect("a small number");
-    /// Number of threads for RocksDB flushes and compactions.
-    background_jobs: u16 = u16::try_from(StorageSettings::default().background_jobs)
-        .expect("a small number");
+    /// Size of the RocksDB block cache; defaults to 1/4 of memory_bytes.
+    block_cache_bytes: ByteSize = sizing::block_cache(memory_bytes);
+    /// Maximum memory for RocksDB memtables; defaults to 1/8 of memory_bytes, up to 1GiB.
+    memtable_bytes: ByteSize = sizing::memtables(memory_bytes);
+    /// Maximum size of the RocksDB write-ahead log, which is replayed when the node starts; defaults to 1.5 times
+    /// memtable_bytes, from 64MiB to 1GiB.
+    wal_bytes_max: ByteSize = sizing::write_ahead_log(memtable_bytes);
+    /// Maximum number of files that RocksDB keeps open; defaults to half of the file descriptors that connections_max
+    /// leaves.
+    open_files_max: u16 = sizing::open_files(machine, connections_max);
+    /// Number of threads for RocksDB flushes and compactions; defaults to half of the node's CPUs, from 3 to 16.
+    background_jobs: u16 = sizing::background_jobs(machine, nodes_per_machine);
+    /// Maximum rate at which RocksDB flushes and compactions write, such as `64MiB`; 0 means no limit.
+    compaction_bytes_per_second: ByteSize = ByteSize::of(0);
 
     /// Number of network threads, up to 1024; 0 means one per CPU.
     worker_threads: usize = 0;
@@ -219,6 +251,12 @@ impl Config {
     }
 
     fn check_limits(&self) -> Result<(), ConfigError> {
+        if self.memory_bytes.get() < MEMORY_BYTES_MIN {
+            return rule("memory_bytes must be at least 128MiB");
+        }
+        if self.compaction_bytes_per_second.get() as u64 > COMPACTION_BYTES_PER_SECOND_MAX {
+            return rule("compaction_bytes_per_second must be 1024GiB at most; 0 means no limit");
+        }
         if !(1..=Limits::VALUE_BYTES_CEILING).contains(&self.value_bytes_max.get()) {
             return rule("value_bytes_max must be 1 to 16MiB");
         }
@@ -235,8 +273,13 @@ impl Config {
             return rule("worker_threads must be 1024 at most");
         }
         for (key, value) in self.values() {
-            let may_be_zero =
-                matches!(key.name, "worker_threads" | "log_cache_bytes" | "disk_reserve_bytes");
+            let may_be_zero = matches!(
+                key.name,
+                "worker_threads"
+                    | "log_cache_bytes"
+                    | "disk_reserve_bytes"
+                    | "compaction_bytes_per_second"
+            );
             let is_zero = match &value {
                 Some(toml::Value::Integer(number)) => *number == 0,
                 Some(toml::Value::String(text)) => text == "0s",
@@ -300,8 +343,30 @@ impl Config {
             wal_bytes_max: self.wal_bytes_max.get() as u64,
             open_files_max: i32::from(self.open_files_max),
             background_jobs: i32::from(self.background_jobs),
+            compaction_bytes_per_second: self.compaction_bytes_per_second.get() as u64,
             ..StorageSettings::default()
         }
+    }
+
+    /// A warning if the settings allow more memory than the process may use.
+    #[must_use]
+    pub fn memory_warning(&self, machine: &Machine) -> Option<String> {
+        let budgets = [
+            self.block_cache_bytes,
+            self.memtable_bytes,
+            self.bodies_bytes_max,
+            self.answers_bytes_max,
+        ];
+        let sum = budgets.iter().fold(0_usize, |sum, budget| sum.saturating_add(budget.get()));
+        (sum as u64 > machine.memory_bytes).then(|| {
+            format!(
+                "block_cache_bytes, memtable_bytes, bodies_bytes_max and answers_bytes_max add up to \
+                 {}MiB, but the process may use {}MiB: lower them or memory_bytes, or the node may \
+                 run out of memory",
+                sum >> 20,
+                machine.memory_bytes >> 20,
+            )
+        })
     }
 
     /// The configuration as a file that means the same, with what each setting is for.

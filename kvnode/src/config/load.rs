@@ -8,6 +8,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::declare::{Config, KEYS, Key, Source};
 use super::error::ConfigError;
+use super::machine::Machine;
 use super::value::{Setting, Shape};
 
 /// Prefix of all variables of the environment.
@@ -33,7 +34,7 @@ pub enum Invocation {
     Print(String),
 }
 
-/// Reads the configuration. The environment and files are arguments so that tests have their own.
+/// Reads the configuration. The environment, files and machine are arguments so that tests have their own.
 ///
 /// # Errors
 /// [`ConfigError`] names what is wrong and where it stands.
@@ -41,8 +42,9 @@ pub fn load(
     arguments: impl IntoIterator<Item = OsString>,
     environment: impl Fn(&str) -> Option<OsString>,
     read_file: impl Fn(&Path) -> std::io::Result<String>,
+    machine: &Machine,
 ) -> Result<Invocation, ConfigError> {
-    let matches = match command().try_get_matches_from(arguments) {
+    let matches = match command(machine).try_get_matches_from(arguments) {
         Ok(matches) => matches,
         Err(error) => return usage(&error),
     };
@@ -57,14 +59,14 @@ pub fn load(
         }
     };
     let sources = Sources { matches: &matches, environment, table: &table };
-    let config = Config::gather(&sources)?.check()?;
+    let config = Config::gather(&sources, machine)?.check()?;
     if matches.get_flag("print-config") {
         return Ok(Invocation::Print(config.to_toml()));
     }
     Ok(Invocation::Run(Box::new(config)))
 }
 
-fn command() -> Command {
+fn command(machine: &Machine) -> Command {
     let version = env!("CARGO_PKG_VERSION");
     let mut command = Command::new("kvnode")
         .about("Run a ringkv storage node")
@@ -77,11 +79,12 @@ fn command() -> Command {
                 .action(ArgAction::SetTrue)
                 .help("Print the effective configuration as TOML and exit"),
         );
-    for (key, default) in Config::defaults().values() {
+    for (key, default) in Config::defaults(machine).values() {
         // The command is made once in the life of a program, so that leaking its words costs nothing.
         let long: &'static str = key.name.replace('_', "-").leak();
         let help = match default.as_ref().and_then(shown) {
-            Some(default) if key.name != "name" => {
+            // A default that depends on the machine is described by its rule.
+            Some(default) if !key.help.contains("defaults to") => {
                 format!("{} [default: {default}]", key.help.trim())
             }
             Some(_) | None => key.help.trim().to_owned(),

@@ -2,16 +2,20 @@
 //!
 //! A setting is declared once, in [`declare`]; its flag, its `KVNODE_*` variable and its key in the
 //! file follow from its name. A flag outweighs the environment, that the file, that the default.
+//! Defaults for memory, threads and open files follow the [`Machine`].
 //! What is not known is refused by name. Secrets are never settings, only the files that hold them.
 
 mod declare;
 mod error;
 mod load;
+mod machine;
+mod sizing;
 mod value;
 
 pub use declare::Config;
 pub use error::ConfigError;
 pub use load::{Invocation, load};
+pub use machine::{Machine, MemorySource};
 pub use value::{ByteSize, HostPort};
 
 #[cfg(test)]

@@ -5,6 +5,15 @@ use std::time::Duration;
 
 use super::*;
 
+mod machine;
+
+const MACHINE: Machine = Machine {
+    memory_bytes: 16 << 30,
+    memory_source: MemorySource::Physical,
+    cpus: 16,
+    descriptors: 65_536,
+};
+
 /// Loads with flags, variables and a file named `node.toml`.
 fn load_from(
     flags: &[&str],
@@ -24,7 +33,7 @@ fn load_from(
         Some(text) if path == Path::new("node.toml") => Ok(text.to_owned()),
         Some(_) | None => Err(io::ErrorKind::NotFound.into()),
     };
-    load(arguments.into_iter().map(OsString::from), environment, read)
+    load(arguments.into_iter().map(OsString::from), environment, read, &MACHINE)
 }
 
 fn config(flags: &[&str], variables: &[(&str, &str)], file: Option<&str>) -> Config {
@@ -153,6 +162,10 @@ fn what_is_wrong_is_named_in_one_line() {
         (&["--bodies-bytes-max=64KiB"], &[], None, 2, "bodies_bytes_max"),
         (&["--log-retain-bytes-max=1KiB"], &[], None, 2, "log_retain_bytes_max"),
         (&["--connections-max=0"], &[], None, 2, "connections_max must not be 0"),
+        (&["--memory-bytes=4"], &[], None, 2, "memory_bytes must be at least 128MiB"),
+        (&["--memory-bytes=50%"], &[], None, 2, "a size such as"),
+        (&["--nodes-per-machine=0"], &[], None, 2, "nodes_per_machine must not be 0"),
+        (&["--compaction-bytes-per-second=2000GiB"], &[], None, 2, "1024GiB at most"),
         (&["--idle-timeout=0s"], &[], None, 2, "idle_timeout must not be 0"),
     ];
     for (flags, variables, file, code, part) in table {

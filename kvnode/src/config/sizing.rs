@@ -1,0 +1,60 @@
+//! Defaults that follow the machine. `docs/sizing.md` has the same rules for operators.
+//!
+//! From 512 MiB on, the cache, the memtables and both HTTP budgets together take at most half of the memory. The rest
+//! is for queues, Raft, compactions and the page cache, which a cgroup counts too.
+
+use kvapi::batch::BATCH_BYTES_MAX;
+
+use super::machine::Machine;
+use super::value::ByteSize;
+
+const MIB: usize = 1 << 20;
+
+/// The least memory that a node plans with. Below this the minimum budgets alone would not fit.
+pub(super) const MEMORY_BYTES_MIN: usize = 128 * MIB;
+
+/// A node's share of the machine's memory.
+pub(super) fn memory(machine: &Machine, nodes: usize) -> ByteSize {
+    let share = ByteSize::of_u64(machine.memory_bytes).get() / nodes.max(1);
+    whole_mebibytes(share.max(MEMORY_BYTES_MIN))
+}
+
+pub(super) fn block_cache(memory: ByteSize) -> ByteSize {
+    whole_mebibytes(memory.get() / 4)
+}
+
+/// Memtables larger than the largest write-ahead log would never fill.
+pub(super) fn memtables(memory: ByteSize) -> ByteSize {
+    whole_mebibytes((memory.get() / 8).min(1024 * MIB))
+}
+
+/// Large enough that memtables fill before the log forces a flush. The upper bound keeps the replay after a crash
+/// near 8 s.
+pub(super) fn write_ahead_log(memtables: ByteSize) -> ByteSize {
+    whole_mebibytes((memtables.get() / 2).saturating_mul(3).clamp(64 * MIB, 1024 * MIB))
+}
+
+/// The budget for request bodies, and the one for responses. Each has room for two of the largest batches.
+pub(super) fn http_budget(memory: ByteSize) -> ByteSize {
+    whole_mebibytes((memory.get() / 16).clamp(2 * BATCH_BYTES_MAX, 256 * MIB))
+}
+
+/// Half of the node's CPUs. Three jobs are one flush and two compactions, so that a long compaction does not hold up
+/// level 0.
+pub(super) fn background_jobs(machine: &Machine, nodes: usize) -> u16 {
+    let jobs = (machine.cpus / nodes.max(1) / 2).clamp(3, 16);
+    u16::try_from(jobs).expect("it is at most 16")
+}
+
+/// Half of the descriptors that clients cannot take; the other half is for peers, snapshots and logs. Under a low limit
+/// the store still gets a quarter.
+pub(super) fn open_files(machine: &Machine, connections_max: usize) -> u16 {
+    let left = machine.descriptors.saturating_sub(connections_max as u64);
+    let files = (left / 2).max(machine.descriptors / 4).max(1);
+    u16::try_from(files).unwrap_or(u16::MAX)
+}
+
+/// Rounds down, so that `--print-config` and the log are readable.
+fn whole_mebibytes(bytes: usize) -> ByteSize {
+    ByteSize::of(bytes / MIB * MIB)
+}

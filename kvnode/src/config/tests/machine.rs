@@ -1,0 +1,145 @@
+//! Detecting the memory limit, and the defaults that follow the machine.
+
+use std::path::Path;
+
+use super::{MACHINE, config};
+use crate::config::machine::memory;
+use crate::config::{Config, Machine, MemorySource};
+
+const GIB: u64 = 1 << 30;
+const PHYSICAL: (u64, MemorySource) = (16 * GIB, MemorySource::Physical);
+const LIMITED: (u64, MemorySource) = (GIB, MemorySource::Cgroup);
+const ONE_GIB: &str = "1073741824\n";
+const TWO_GIB: &str = "2147483648\n";
+const V1_UNLIMITED: &str = "9223372036854771712\n";
+const V2_MOUNT: &str = "30 24 0:26 / /cg rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n";
+
+fn v1_mount(root: &str) -> String {
+    format!(
+        "37 36 0:33 / /cpu rw - cgroup cgroup rw,cpu\n\
+         40 36 0:36 {root} /cg rw - cgroup cgroup rw,memory\n\
+         46 36 0:42 / /unified rw - cgroup2 cgroup2 rw\n"
+    )
+}
+
+/// The limit on a machine with 16 GiB.
+fn detect(cgroup: &str, mounts: &str, files: &[(&str, &str)]) -> (u64, MemorySource) {
+    let process = [
+        ("/proc/meminfo", "MemTotal:       16777216 kB\nMemFree:  1 kB\n"),
+        ("/proc/self/cgroup", cgroup),
+        ("/proc/self/mountinfo", mounts),
+    ];
+    memory(&|path| {
+        let found = process.iter().chain(files).find(|(name, _)| Path::new(name) == path);
+        found.map(|(_, text)| (*text).to_owned())
+    })
+}
+
+#[test]
+fn the_lowest_v2_limit_on_the_path_applies() {
+    let check = |files: &[(&str, &str)]| detect("0::/a/b\n", V2_MOUNT, files);
+    assert_eq!(check(&[("/cg/a/b/memory.max", "max\n")]), PHYSICAL);
+    assert_eq!(check(&[("/cg/a/b/memory.max", ONE_GIB), ("/cg/a/memory.max", TWO_GIB)]), LIMITED);
+    assert_eq!(check(&[("/cg/a/b/memory.max", TWO_GIB), ("/cg/a/memory.max", ONE_GIB)]), LIMITED);
+    assert_eq!(check(&[("/cg/a/memory.max", ONE_GIB)]), LIMITED, "b has no memory controller");
+    assert_eq!(check(&[("/cg/a/memory.max", TWO_GIB), ("/cg/a/memory.high", ONE_GIB)]), LIMITED);
+    assert_eq!(check(&[("/cg/a/c/memory.max", ONE_GIB), ("/memory.max", ONE_GIB)]), PHYSICAL);
+}
+
+#[test]
+fn the_lowest_v1_limit_on_the_path_applies() {
+    let check = |files: &[(&str, &str)]| {
+        detect("5:cpu:/other\n4:memory:/a/b\n0::/\n", &v1_mount("/"), files)
+    };
+    let own = "/cg/a/b/memory.limit_in_bytes";
+    assert_eq!(check(&[(own, V1_UNLIMITED)]), PHYSICAL);
+    assert_eq!(check(&[(own, ONE_GIB)]), LIMITED);
+    assert_eq!(check(&[(own, V1_UNLIMITED), ("/cg/a/memory.limit_in_bytes", ONE_GIB)]), LIMITED);
+}
+
+#[test]
+fn a_container_finds_its_limit_although_its_cgroup_path_is_not_mounted() {
+    let (v1, v2) = ([("/cg/memory.limit_in_bytes", ONE_GIB)], [("/cg/memory.max", ONE_GIB)]);
+    for root in ["/docker/1f", "/", "/elsewhere"] {
+        assert_eq!(detect("4:memory:/docker/1f\n", &v1_mount(root), &v1), LIMITED, "{root}");
+    }
+    for cgroup in ["0::/\n", "0::/docker/1f\n", "0::/../sibling\n"] {
+        assert_eq!(detect(cgroup, V2_MOUNT, &v2), LIMITED, "{cgroup}");
+    }
+    let nested = [("/cg/inner/memory.limit_in_bytes", ONE_GIB)];
+    assert_eq!(detect("4:memory:/a\\x2db/inner\n", &v1_mount("/a\\134x2db"), &nested), LIMITED);
+    let hidden_parent = [
+        ("/cg/memory.limit_in_bytes", V1_UNLIMITED),
+        ("/cg/memory.stat", "cache 0\nhierarchical_memory_limit 1073741824\n"),
+    ];
+    assert_eq!(detect("4:memory:/task/1f\n", &v1_mount("/task/1f"), &hidden_parent), LIMITED);
+}
+
+#[test]
+fn missing_and_malformed_files_are_no_limit() {
+    assert_eq!(memory(&|_| None), (4 * GIB, MemorySource::Assumed));
+    assert_eq!(detect("garbage", "- - -\n1 - cgroup2 a b\n", &[]), PHYSICAL);
+    assert_eq!(detect("0::/\n", V2_MOUNT, &[("/cg/memory.max", "-1")]), PHYSICAL);
+}
+
+/// In MiB: memory, block cache, memtables, write-ahead log, request bodies, responses.
+fn sizes(config: &Config) -> [usize; 6] {
+    let sizes = [
+        config.memory_bytes,
+        config.block_cache_bytes,
+        config.memtable_bytes,
+        config.wal_bytes_max,
+        config.bodies_bytes_max,
+        config.answers_bytes_max,
+    ];
+    sizes.map(|size| size.get() >> 20)
+}
+
+#[test]
+fn sizes_follow_the_memory() {
+    let table = [
+        (GIB / 16, [128, 32, 16, 64, 32, 32]),
+        (GIB, [1024, 256, 128, 192, 64, 64]),
+        (4 * GIB, [4096, 1024, 512, 768, 256, 256]),
+        (64 * GIB, [65_536, 16_384, 1024, 1024, 256, 256]),
+    ];
+    for (memory_bytes, want) in table {
+        let config = Config::defaults(&Machine { memory_bytes, ..MACHINE }).check();
+        assert_eq!(sizes(&config.expect("defaults are valid")), want);
+    }
+}
+
+#[test]
+fn jobs_follow_the_cpus_and_open_files_the_descriptor_limit() {
+    for (cpus, jobs) in [(1, 3), (8, 4), (256, 16)] {
+        assert_eq!(Config::defaults(&Machine { cpus, ..MACHINE }).background_jobs, jobs);
+    }
+    for (descriptors, files) in [(1024, 256), (65_536, 30_720), (u64::MAX, u16::MAX)] {
+        assert_eq!(Config::defaults(&Machine { descriptors, ..MACHINE }).open_files_max, files);
+    }
+}
+
+#[test]
+fn nodes_on_one_machine_divide_it() {
+    let shared = config(&[], &[("KVNODE_NODES_PER_MACHINE", "2")], None);
+    assert_eq!((sizes(&shared), shared.background_jobs), ([8192, 2048, 1024, 1024, 256, 256], 4));
+}
+
+#[test]
+fn explicit_settings_win_and_other_defaults_follow_them() {
+    let flags = ["--memory-bytes=2GiB", "--nodes-per-machine=4", "--background-jobs=1"];
+    let file = "memtable_bytes = '64MiB'\ncompaction_bytes_per_second = '8MiB'";
+    let given = config(&flags, &[("KVNODE_BODIES_BYTES_MAX", "300MiB")], Some(file));
+    assert_eq!(sizes(&given), [2048, 512, 64, 96, 300, 128]);
+    let storage = given.storage_settings();
+    assert_eq!((storage.background_jobs, storage.compaction_bytes_per_second), (1, 8 << 20));
+}
+
+#[test]
+fn budgets_beyond_the_memory_cause_a_warning() {
+    assert_eq!(config(&[], &[], None).memory_warning(&MACHINE), None);
+    let warning = config(&["--block-cache-bytes=16GiB"], &[], None).memory_warning(&MACHINE);
+    assert!(
+        warning.expect("it does not fit").contains("17920MiB, but the process may use 16384MiB")
+    );
+}
