@@ -9,6 +9,9 @@ x-node: &node
   restart: unless-stopped
   read_only: true
   cap_drop: [ALL]
+  environment:
+    # The nodes divide the host's memory and CPUs. Set this to 1 if you give each container its own limits.
+    KVNODE_NODES_PER_MACHINE: ${RINGKV_NODES_PER_MACHINE:-3}
   # A node gives its partitions to others first, which takes up to ten seconds.
   stop_grace_period: 20s
 

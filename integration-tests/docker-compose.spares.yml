@@ -5,6 +5,8 @@ x-node: &node
   image: ${RINGKV_IMAGE:-ringkv:latest}
   read_only: true
   cap_drop: [ALL]
+  environment:
+    KVNODE_NODES_PER_MACHINE: ${RINGKV_NODES_PER_MACHINE:-6}
 
 services:
   n4:

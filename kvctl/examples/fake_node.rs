@@ -55,6 +55,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     if arguments.iter().any(|argument| argument == "--fail") {
         return Err("told to fail".into());
     }
+    println!("nodes_per_machine={}", std::env::var("KVNODE_NODES_PER_MACHINE").unwrap_or_default());
     let data_dir = PathBuf::from(flag("--data-dir")?);
     let node = Arc::new(Node {
         name: flag("--name")?.parse()?,

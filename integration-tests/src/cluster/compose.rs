@@ -26,6 +26,7 @@ impl Cluster {
         let directory = tempfile::Builder::new().prefix("ringkv-it-").tempdir()?;
         let project = Project(format!("ringkv-it-{}", std::process::id()));
         let mut create = project.command();
+        create.env("RINGKV_NODES_PER_MACHINE", NODES.to_string());
         let mut nodes = Vec::new();
         for index in 0..NODES {
             let (name, zone) = (format!("n{}", index + 1), format!("z{}", index % FOUNDERS + 1));

@@ -15,6 +15,10 @@ use super::ports::{self, Reservation};
 use crate::network::{self, Host};
 use crate::wait::wait_for;
 
+/// Nodes that share the machine: three tests run at a time, most with three nodes and a spare. A test that gives a node
+/// a cgroup of its own passes `--nodes-per-machine 1`.
+const NODES_PER_MACHINE: &str = "12";
+
 /// Where a node runs.
 #[derive(Debug)]
 pub(super) enum Place {
@@ -184,6 +188,8 @@ impl Node {
                     .flat_map(|all| [PathBuf::from("--credentials"), all.join(&self.name)]),
             )
             .args(&self.own_arguments)
+            // A variable, because the previous release rejects an unknown flag.
+            .env("KVNODE_NODES_PER_MACHINE", NODES_PER_MACHINE)
             .envs(self.environment.iter().map(|(name, value)| (name, value)));
         command
     }

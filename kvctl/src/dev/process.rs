@@ -22,6 +22,9 @@ const PORTS_FREE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two looks at them.
 const PORTS_FREE_POLL: Duration = Duration::from_millis(50);
 
+/// Tells a node how many nodes share the machine. Older nodes ignore an unknown variable, but reject an unknown flag.
+const NODES_PER_MACHINE: &str = "KVNODE_NODES_PER_MACHINE";
+
 /// A node's process that was found to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Running {
@@ -79,6 +82,9 @@ pub async fn start(
     let seeds = manifest.seeds_of(node).join(",");
     if !seeds.is_empty() {
         command.args(["--seeds", &seeds]);
+    }
+    if std::env::var_os(NODES_PER_MACHINE).is_none_or(|nodes| nodes.is_empty()) {
+        command.env(NODES_PER_MACHINE, manifest.nodes.len().to_string());
     }
     command
         .args(&manifest.node_arguments)

@@ -43,6 +43,18 @@ fn a_cluster_comes_up_loses_a_node_gets_it_back_and_goes() {
 }
 
 #[test]
+fn nodes_are_told_how_many_share_the_machine() {
+    let up = DevUp::start(&["--nodes", "2"]);
+    up.wait_ready();
+    for arguments in [&["add"][..], &["stop", "n1"], &["start", "n1"]] {
+        assert!(up.dev(arguments).status.success(), "{arguments:?}");
+    }
+    let log = |node: &str| fs::read_to_string(up.dir.path().join(node).join("log")).unwrap();
+    assert_eq!(log("n1"), "nodes_per_machine=2\nnodes_per_machine=3\n");
+    assert_eq!(log("n3"), "nodes_per_machine=3\n");
+}
+
+#[test]
 fn a_directory_is_restarted_and_not_founded_again() {
     let up = DevUp::start(&["--nodes", "2", "--zones", "2"]);
     up.wait_ready();
