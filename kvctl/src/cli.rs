@@ -75,7 +75,7 @@ pub enum Command {
     Get(get::Args),
     /// Write a key and print its new version.
     Put(put::Args),
-    /// Delete a key, or all that begin alike.
+    /// Delete a key, all keys with a prefix, or all keys.
     Del(del::Args),
     /// List keys.
     Scan(scan::Args),

@@ -19,6 +19,7 @@ mod deletions;
 mod disk_errors;
 mod disk_stall;
 mod documented;
+mod emptied;
 mod every_call;
 mod expiring;
 mod full_disk;

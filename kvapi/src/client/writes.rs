@@ -13,9 +13,12 @@ use tokio::time::{Instant, timeout_at};
 
 use super::call::{Call, EarlierUnknown, Effect, Target, problem_of};
 use super::operations::{key_call, meta_of, parse, text_of, unexpected, uri, version_of};
-use super::{Client, ClientError, IncrementOptions, PutOptions, WriteAnswer};
-use crate::batch::{BATCH_PATH, BatchAnswer, BatchOp, BatchRequest, OpKind, OpResult, is_for_now};
+use super::{Client, ClientError, IncrementOptions, ListedKey, PutOptions, WriteAnswer};
+use crate::batch::{
+    BATCH_PATH, BatchAnswer, BatchOp, BatchRequest, OpKind, OpResult, VersionField, is_for_now,
+};
 use crate::headers::{IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW, KV_IDEMPOTENT_REPLAY, Precondition};
+use crate::paths::encode_key64;
 use crate::problem::{Outcome, Problem, ProblemCode};
 use crate::ttl::Ttl;
 
@@ -97,20 +100,7 @@ impl Client {
 
     /// Executes many operations. Those that failed say so in their results, unless the batch is atomic.
     pub async fn batch(&self, request: &BatchRequest) -> Result<BatchAnswer, ClientError> {
-        let json = serde_json::to_vec(request);
-        let body = json.map_err(|error| ClientError::Argument { reason: error.to_string() })?;
-        let mut headers = HeaderMap::new();
-        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-        let call = Call {
-            method: Method::POST,
-            uri: uri(BATCH_PATH)?,
-            headers,
-            body: body.into(),
-            effect: Effect::Write,
-            target: Target::Any,
-            learns_leader: false,
-            avoided: Vec::new(),
-        };
+        let call = batch_call(request, Effect::Write)?;
         let (name, started) = (name(), Instant::now());
         let mut told: Option<Vec<OpResult>> = None;
         let mut was_lost = false;
@@ -129,15 +119,8 @@ impl Client {
             }
             let (results, is_last) = match (answer, &told) {
                 (Ok(answer), _) => {
-                    if let Some(problem) = problem_of(&answer) {
-                        return Err(ClientError::Problem(Box::new(problem)));
-                    }
                     was_lost |= answer.extensions().get::<EarlierUnknown>().is_some();
-                    let results = parse::<BatchAnswer>(&answer)?.results;
-                    if results.len() != request.ops.len() {
-                        return Err(unexpected(&answer, "not every operation has a result"));
-                    }
-                    (results, false)
+                    (results_of(request, &answer)?, false)
                 }
                 (Err(error), None) => return Err(error),
                 (Err(error), Some(told)) => {
@@ -156,6 +139,26 @@ impl Client {
             // Those that took effect say so again.
             tokio::time::sleep(options.backoff_max).await;
         }
+    }
+
+    /// Deletes up to 1000 listed keys in one batch, each only if it still has the listed version. Returns one result for
+    /// each key.
+    ///
+    /// Versions never repeat, so the call is safe to retry and sends no idempotency key. Unlike [`Client::batch`], it
+    /// therefore stores nothing, which matters on a full disk. A key that has changed returns 412 with its current
+    /// version. A key that is already gone, perhaps through an earlier attempt, returns 412 without a version.
+    pub async fn delete_listed(&self, keys: &[ListedKey]) -> Result<Vec<OpResult>, ClientError> {
+        let deletion = |listed: &ListedKey| BatchOp {
+            key_b64: Some(encode_key64(&listed.key)),
+            if_match: Some(VersionField::Number(listed.version)),
+            ..BatchOp::new(OpKind::Delete)
+        };
+        let request = BatchRequest { ops: keys.iter().map(deletion).collect(), atomic: false };
+        let answer = self.call(&batch_call(&request, Effect::Once)?).await;
+        for listed in keys {
+            self.shared.near.iter().for_each(|near| near.forget(&listed.key, Instant::now()));
+        }
+        results_of(&request, &answer?)
     }
 
     /// Sends a write of a key; one that is to take effect once is repeated until it is known what became of it.
@@ -196,6 +199,38 @@ impl Client {
             result => result,
         }
     }
+}
+
+fn batch_call(request: &BatchRequest, effect: Effect) -> Result<Call, ClientError> {
+    let json = serde_json::to_vec(request);
+    let body = json.map_err(|error| ClientError::Argument { reason: error.to_string() })?;
+    let mut headers = HeaderMap::new();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    Ok(Call {
+        method: Method::POST,
+        uri: uri(BATCH_PATH)?,
+        headers,
+        body: body.into(),
+        effect,
+        target: Target::Any,
+        learns_leader: false,
+        avoided: Vec::new(),
+    })
+}
+
+/// The results in the response to a batch, one for each operation.
+fn results_of(
+    request: &BatchRequest,
+    answer: &Response<Bytes>,
+) -> Result<Vec<OpResult>, ClientError> {
+    if let Some(problem) = problem_of(answer) {
+        return Err(ClientError::Problem(Box::new(problem)));
+    }
+    let results = parse::<BatchAnswer>(answer)?.results;
+    if results.len() != request.ops.len() {
+        return Err(unexpected(answer, "not every operation has a result"));
+    }
+    Ok(results)
 }
 
 /// What is known of each operation of a batch that was sent several times. That the last attempt did not execute one

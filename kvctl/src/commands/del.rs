@@ -1,28 +1,40 @@
-//! `kvctl del`: deletes a key, or all that begin alike; fine when they are absent.
+//! `kvctl del`: deletes a key, all keys with a prefix, or all keys. An absent key is not an error.
 
 use std::cell::Cell;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, pin_mut};
-use kvapi::batch::{BATCH_OPS_MAX, BatchOp, BatchRequest, OpKind, VersionField};
-use kvapi::{ListedKey, Precondition, ProblemCode, ScanOptions, paths};
+use futures_util::TryStreamExt;
+use kvapi::batch::is_for_now;
+use kvapi::scan::ScanOrder;
+use kvapi::{Client, ClientError, ListedKey, Precondition, Problem, ProblemCode, ScanOptions};
 use serde_json::json;
 
 use crate::commands::put::explain;
-use crate::exit::{Exit, Failure};
+use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::input::{key_of, parse_if_version};
 use crate::interrupts::unless_interrupted;
 use crate::output::{self, Format, printable};
 use crate::progress::Progress;
 
+/// Keys in one batch, and batches in flight. Consecutive batches go to the same partition, so together they stay below
+/// its queue of 1024 writes and leave space for other clients.
+const BATCH_KEYS: usize = 200;
+const BATCHES_IN_FLIGHT: usize = 4;
+/// Rejected deletions are retried at least this long: mass deletion can itself cause overload until compactions catch up.
+const RETRY_TIMEOUT_MIN: Duration = Duration::from_secs(30);
+/// The pause before a retry doubles from the first value to the second.
+const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(20);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
+
 /// Arguments of `del`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// The key.
-    #[arg(required_unless_present = "prefix")]
+    #[arg(required_unless_present_any = ["prefix", "all"])]
     key: Option<OsString>,
     /// KEY is given in base64url without padding.
     #[arg(long)]
@@ -30,18 +42,29 @@ pub struct Args {
     /// Delete only if the key has this version, or with * if it exists.
     #[arg(long, value_name = "VERSION", value_parser = parse_if_version)]
     if_version: Option<Precondition>,
-    /// Delete all keys that begin with this, as they are found. What is written to a key after that stays.
+    /// Delete all keys with this prefix. A key that is written after it was listed is kept.
     #[arg(long, conflicts_with_all = ["key", "key_base64", "if_version"])]
     prefix: Option<OsString>,
-    /// Skip the confirmation prompt of --prefix.
+    /// Delete all keys in the cluster. A key that is written after it was listed is kept.
+    #[arg(long, conflicts_with_all = ["key", "key_base64", "if_version", "prefix"])]
+    all: bool,
+    /// Skip the confirmation prompt of --prefix and --all; required when there is no terminal.
     #[arg(long)]
     yes: bool,
 }
 
 /// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
+    if args.all {
+        return delete_many(globals, Bytes::new(), args.yes).await;
+    }
     if let Some(prefix) = args.prefix {
-        return all(globals, prefix.into_vec().into(), args.yes).await;
+        // Most likely a shell variable that was not set.
+        if prefix.is_empty() {
+            let failure = Failure::usage("an empty prefix matches all keys: nothing was deleted");
+            return Err(failure.with_hint("`kvctl del --all` deletes all keys"));
+        }
+        return delete_many(globals, prefix.into_vec().into(), args.yes).await;
     }
     let key = key_of(args.key.unwrap_or_default(), args.key_base64)?;
     let precondition = args.if_version.unwrap_or_default();
@@ -55,45 +78,32 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-/// Deletes what begins with a prefix, each key only as it was found.
-async fn all(globals: &Globals, prefix: Bytes, is_confirmed: bool) -> Result<(), Failure> {
-    if prefix.is_empty() {
-        return Err(Failure::usage("an empty prefix is that of all keys: nothing was deleted"));
-    }
+/// Deletes all keys with a prefix, which is empty for `--all`. Each key is deleted only in the version that was listed.
+async fn delete_many(globals: &Globals, prefix: Bytes, is_confirmed: bool) -> Result<(), Failure> {
     let client = globals.client();
-    let options = ScanOptions { prefix, keys_only: true, ..ScanOptions::default() };
-    let (first, next) = client.scan_page(&options).await?;
-    let shown = printable(&options.prefix);
-    if !first.is_empty() {
-        let more = if next.is_some() { "at least " } else { "" };
-        let question =
-            format!("This deletes {more}{} keys that begin with `{shown}`.", first.len());
-        output::confirm(&question, is_confirmed)?;
+    // In key order every page would seek in every partition, and over the tombstones at its start. In partition order a
+    // page resumes after the last key, ahead of all deletions.
+    let order = ScanOrder::Partition;
+    let options = ScanOptions { prefix, keys_only: true, order, ..ScanOptions::default() };
+    let tally = Tally::default();
+    if confirm(globals, &client, &options, is_confirmed).await? {
+        let work = async {
+            let progress = Progress::without_end("keys deleted");
+            let batches =
+                client.scan(options).try_chunks(BATCH_KEYS).map_err(|error| error.1.into());
+            let patience = globals.timeout.max(RETRY_TIMEOUT_MIN);
+            let delete = async |keys| {
+                delete_batch(&client, keys, patience, &tally).await?;
+                progress.set(tally.deleted.get());
+                Ok(())
+            };
+            batches.try_for_each_concurrent(BATCHES_IN_FLIGHT, |keys| delete(keys)).await
+        };
+        let left = || Failure::interrupted("run the same command again to delete the rest");
+        let ended = unless_interrupted(work, left).await;
+        ended.map_err(|failure| after(tally.deleted.get(), failure))?;
     }
-    let (deleted, kept) = (Cell::new(0_u64), Cell::new(0_u64));
-    let work = async {
-        let progress = Progress::without_end("keys deleted");
-        let batches = client.scan(options).try_chunks(BATCH_OPS_MAX);
-        pin_mut!(batches);
-        while let Some(found) = batches.next().await {
-            let ops = found.map_err(|error| error.1)?.iter().map(deletion).collect();
-            for result in client.batch(&BatchRequest { ops, atomic: false }).await?.results {
-                match result.problem {
-                    None => deleted.update(|deleted| deleted + 1),
-                    Some(problem) if problem.code == ProblemCode::PreconditionFailed => {
-                        kept.update(|kept| kept + 1);
-                    }
-                    Some(problem) => return Err(Failure::new(Exit::CheckFailed, problem.detail)),
-                }
-            }
-            progress.set(deleted.get());
-        }
-        Ok(())
-    };
-    let left = || Failure::interrupted("the same command deletes the others");
-    let ended = unless_interrupted(work, left).await;
-    let (deleted, kept) = (deleted.get(), kept.get());
-    ended.map_err(|failure| after(deleted, failure))?;
+    let (deleted, kept) = (tally.deleted.get(), tally.kept.get());
     match globals.output {
         Format::Table => {
             let kept = match kept {
@@ -107,12 +117,81 @@ async fn all(globals: &Globals, prefix: Bytes, is_confirmed: bool) -> Result<(),
     }
 }
 
-fn deletion(found: &ListedKey) -> BatchOp {
-    BatchOp {
-        key_b64: Some(paths::encode_key64(&found.key)),
-        if_match: Some(VersionField::Number(found.version)),
-        ..BatchOp::new(OpKind::Delete)
+/// Asks for confirmation, with the number of keys on the first page. Returns false if no key has the prefix.
+async fn confirm(
+    globals: &Globals,
+    client: &Client,
+    options: &ScanOptions,
+    is_confirmed: bool,
+) -> Result<bool, Failure> {
+    if is_confirmed {
+        return Ok(true);
     }
+    let (first, next) = client.scan_page(options).await?;
+    let more = if next.is_some() { "at least " } else { "" };
+    let keys = format!("{more}{}", output::count(first.len() as u64, "key"));
+    let question = if options.prefix.is_empty() {
+        let cluster = globals.endpoints.first().map(ToString::to_string).unwrap_or_default();
+        format!("This deletes ALL keys in the cluster at {cluster} ({keys}) and cannot be undone.")
+    } else if first.is_empty() {
+        return Ok(false);
+    } else {
+        format!("This deletes {keys} with the prefix `{}`.", printable(&options.prefix))
+    };
+    output::confirm(&question, false)?;
+    Ok(true)
+}
+
+/// What has become of the listed keys so far.
+#[derive(Debug, Default)]
+struct Tally {
+    /// Keys that are gone. After a retry it cannot be known who deleted them, so all count.
+    deleted: Cell<u64>,
+    /// Keys that were written after they were listed.
+    kept: Cell<u64>,
+}
+
+/// Deletes a batch of keys. Temporary failures are retried until no key has succeeded for `timeout`.
+async fn delete_batch(
+    client: &Client,
+    mut keys: Vec<ListedKey>,
+    timeout: Duration,
+    tally: &Tally,
+) -> Result<(), Failure> {
+    let (mut progressed_at, mut pause) = (Instant::now(), RETRY_PAUSE_FIRST);
+    loop {
+        let results = client.delete_listed(&keys).await?;
+        let (sent, mut failure) = (keys.len(), None);
+        for (key, result) in std::mem::take(&mut keys).into_iter().zip(results) {
+            let counter = match result.problem {
+                None => &tally.deleted,
+                Some(problem) if problem.code == ProblemCode::PreconditionFailed => {
+                    if result.version.is_some() { &tally.kept } else { &tally.deleted }
+                }
+                Some(problem) => {
+                    keys.push(key);
+                    // A permanent failure is the one to report.
+                    failure = failure.filter(|it| !is_temporary(it)).or(Some(problem));
+                    continue;
+                }
+            };
+            counter.update(|count| count + 1);
+        }
+        let Some(problem) = failure else { return Ok(()) };
+        if keys.len() < sent {
+            (progressed_at, pause) = (Instant::now(), RETRY_PAUSE_FIRST);
+        }
+        if !is_temporary(&problem) || progressed_at.elapsed() >= timeout {
+            return Err(ClientError::Problem(Box::new(problem)).into());
+        }
+        tokio::time::sleep(pause).await;
+        pause = (2 * pause).min(RETRY_PAUSE_MAX);
+    }
+}
+
+/// Whether a deletion may succeed later. That includes a disk too full even for deletions: earlier ones free space.
+fn is_temporary(problem: &Problem) -> bool {
+    is_for_now(problem.status) && problem.code != ProblemCode::ReadOnly
 }
 
 /// Says what was deleted before a failure.
