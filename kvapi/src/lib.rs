@@ -13,6 +13,7 @@ pub mod admin;
 pub mod batch;
 pub mod claim;
 pub mod client;
+pub mod compaction;
 pub mod contents;
 pub mod headers;
 pub mod hot_keys;

@@ -5,6 +5,7 @@
 
 mod alarms;
 pub mod clock;
+pub mod compaction;
 pub mod config;
 pub mod contents;
 pub mod copy;

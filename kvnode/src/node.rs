@@ -1,5 +1,6 @@
 //! A running node: the composition root.
 
+mod compaction;
 mod credentials;
 mod housekeeping;
 mod others;

@@ -120,6 +120,10 @@ impl PeerService for PeerCalls {
             PeerRequest::Traffic { after } => {
                 answerer.answer(PeerAnswer::Traffic(self.traffic.own_after(after)));
             }
+            PeerRequest::Compaction(call) => {
+                let report = call.execute(&self.router.store().database);
+                answerer.answer(PeerAnswer::Compaction(report));
+            }
             PeerRequest::ReadIndex { partition } => {
                 match self.router.store().read_index_under_lease(partition) {
                     Some(index) => answerer.answer(PeerAnswer::ReadIndex(index)),

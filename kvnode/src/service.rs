@@ -20,6 +20,7 @@ use kvcore::{Level, Version};
 use placement::{Epoch, NodeId, NodeName, PartitionId};
 use thiserror::Error;
 
+use crate::compaction::{CompactionCall, CompactionReport};
 use crate::contents::{Contents, ContentsWanted};
 use crate::founding::{Founded, FoundingOptions, InitError};
 use crate::hot_keys::HottestKeys;
@@ -183,6 +184,14 @@ pub trait Service: Debug + Send + Sync + 'static {
         partitions: Vec<PartitionId>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>>;
+
+    /// Starts a compaction on a node, or queries it. The error says why the node gave no report.
+    fn compaction(
+        &self,
+        node: NodeId,
+        call: CompactionCall,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<CompactionReport, String>>;
 
     /// Reads all of a partition of which a replica is here.
     fn contents(

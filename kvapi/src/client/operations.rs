@@ -21,6 +21,7 @@ use crate::admin::{
     PartitionStatsList, RING_HISTORY_PATH, RingHistory, STATUS_PATH, TRANSFER_PATH, TransferAnswer,
     TransferRequest,
 };
+use crate::compaction::{COMPACTION_PATH, CompactionRequest, CompactionStatus};
 use crate::headers::{
     CONTENT_TYPE_DEFAULT, Consistency, KV_CONSISTENCY, KV_EXPIRES_AT, KV_PARTITION, KV_SERVED_BY,
     KV_STALENESS_MS, ReadCondition, parse_etag,
@@ -153,6 +154,19 @@ impl Client {
     /// Moves the leadership of a partition.
     pub async fn transfer(&self, request: &TransferRequest) -> Result<TransferAnswer, ClientError> {
         self.json(Method::POST, TRANSFER_PATH, Target::Any, Some(request)).await
+    }
+
+    /// Starts compactions and returns immediately, with the state of the selected nodes.
+    pub async fn start_compaction(
+        &self,
+        request: &CompactionRequest,
+    ) -> Result<CompactionStatus, ClientError> {
+        self.order(COMPACTION_PATH, request).await
+    }
+
+    /// The last requested compaction of every node.
+    pub async fn compaction_status(&self) -> Result<CompactionStatus, ClientError> {
+        self.ask(COMPACTION_PATH).await
     }
 
     /// The published epochs.

@@ -18,6 +18,7 @@ mod audit;
 mod batch;
 pub(crate) mod body;
 mod claims;
+mod compaction;
 mod contents;
 mod extract;
 mod first_line;

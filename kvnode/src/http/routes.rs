@@ -27,8 +27,8 @@ use super::app::App;
 use super::extract::{NoParams, Params};
 use super::problem::{method_not_allowed, no_such_path};
 use super::{
-    admin, batch, contents, hot_keys, keys, plans, probes, rate_limits, recovery, ring, scan,
-    scrub, tokens, ui, upkeep, watch,
+    admin, batch, compaction, contents, hot_keys, keys, plans, probes, rate_limits, recovery, ring,
+    scan, scrub, tokens, ui, upkeep, watch,
 };
 
 /// The paths that end in a key, each with its twin for keys in base64url.
@@ -101,6 +101,7 @@ fn calls(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(recovery::preview, recovery::recover))
         .routes(routes!(scrub::scrub_status, scrub::start_scrub))
         .routes(routes!(scrub::repair_copies))
+        .routes(routes!(compaction::compaction_status, compaction::start_compaction))
         .routes(routes!(contents::contents, contents::restore))
         .routes(routes!(upkeep::maintain))
         .routes(routes!(upkeep::set_read_only))

@@ -14,6 +14,7 @@ use kvcore::{Level, Version};
 use placement::{NodeId, NodeName, PartitionId};
 
 use super::{Service, TransferError};
+use crate::compaction::{CompactionCall, CompactionReport};
 use crate::contents::{Contents, ContentsWanted};
 use crate::describe::nodes::{self as describe, Reporting};
 use crate::founding::{Founded, FoundingOptions, InitError};
@@ -185,6 +186,15 @@ impl Service for NodeService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RequestError>> {
         Box::pin(async move { self.node.replace_data(node, partitions, deadline).await })
+    }
+
+    fn compaction(
+        &self,
+        node: NodeId,
+        call: CompactionCall,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<CompactionReport, String>> {
+        Box::pin(self.node.compaction(node, call, deadline))
     }
 
     fn contents(

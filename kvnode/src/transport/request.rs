@@ -14,6 +14,7 @@ use placement::{Epoch, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::compaction::{CompactionCall, CompactionReport};
 use crate::events::{EventCursor, EventsFound};
 use crate::hot_keys::HottestKeys;
 use crate::listing::{KeyRange, Listed};
@@ -122,6 +123,8 @@ pub enum PeerRequest {
         /// The last step that the sender knows.
         after: StepNumber,
     },
+    /// Start a compaction of the receiver's store, or report its progress. Since feature level 7.
+    Compaction(CompactionCall),
 }
 
 /// The answer to a [`PeerRequest`].
@@ -185,6 +188,8 @@ pub enum PeerAnswer {
     RateShares(RatesByPrefix),
     /// The requests of clients that were answered. Since feature level 5.
     Traffic(History),
+    /// The last compaction that was requested. Since feature level 7.
+    Compaction(CompactionReport),
 }
 
 /// Who a node is.
@@ -304,6 +309,7 @@ impl PeerRequest {
                 | Self::HotKeys
                 | Self::ReadIndex { .. }
                 | Self::Traffic { .. }
+                | Self::Compaction(_)
                 | Self::SupportedLevel => 512,
                 Self::RecoverGroup0 { gone } => 16 * gone.len(),
                 Self::ReplaceData { partitions } => 4 * partitions.len(),
@@ -365,6 +371,7 @@ impl PeerAnswer {
                 | Self::Transferred
                 | Self::Done
                 | Self::ReadIndex(_)
+                | Self::Compaction(_)
                 | Self::Founding(None)
                 | Self::SupportedLevel(_) => 128,
             }

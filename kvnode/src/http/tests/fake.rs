@@ -18,6 +18,7 @@ use placement::{
 };
 use tokio::sync::{mpsc, watch};
 
+use crate::compaction::{CompactionCall, CompactionReport};
 use crate::contents::{Contents, ContentsWanted};
 use crate::founding::{Founded, FoundingOptions, FoundingStart, InitError};
 use crate::hot_keys::{HotKeys, HottestKeys};
@@ -273,6 +274,20 @@ impl Service for Fake {
                 .into_iter()
                 .flat_map(|view| view.state.nodes.keys().copied().collect::<Vec<_>>());
             nodes.map(|node| (node, HotKeys::default().hottest())).collect()
+        })
+    }
+
+    fn compaction(
+        &self,
+        _: NodeId,
+        call: CompactionCall,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<CompactionReport, String>> {
+        Box::pin(async move {
+            Ok(match call {
+                CompactionCall::Start => CompactionReport::Running(Default::default()),
+                CompactionCall::Report => CompactionReport::Idle,
+            })
         })
     }
 

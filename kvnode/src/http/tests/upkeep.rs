@@ -34,3 +34,22 @@ async fn an_order_to_be_read_only_that_missed_a_partition_does_not_claim_to_have
     let problem: serde_json::Value = serde_json::from_slice(&answer.body).unwrap();
     assert_eq!(problem["outcome"], "unknown");
 }
+
+#[tokio::test]
+async fn compactions_need_feature_level_7() {
+    const START: &str = "POST /v1/admin/compaction";
+    let server = TestServer::founded().await;
+    let mut state = (*first_view().state).clone();
+    state.level = Level::SIXTH;
+    server.backend().publish_state(state.into());
+    for (call, body) in [(START, &b"{}"[..]), ("GET /v1/admin/compaction", b"")] {
+        let answer = server.connect().await.ask(call, JSON, body).await;
+        assert_eq!(answer.code(), "not-implemented");
+        assert!(String::from_utf8_lossy(&answer.body).contains("kvctl upgrade finish"));
+    }
+    assert_eq!(server.connect().await.ask(FINISH, JSON, b"{}").await.status, 200);
+    assert_eq!(server.connect().await.ask(START, JSON, b"{}").await.status, 200);
+    // A misspelt field must not select all nodes.
+    let answer = server.connect().await.ask(START, JSON, br#"{"node":["n1"]}"#).await;
+    assert_eq!(answer.code(), "malformed-request");
+}

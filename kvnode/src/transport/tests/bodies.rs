@@ -208,6 +208,27 @@ fn the_bytes_of_requests_and_answers_do_not_change() {
 }
 
 #[test]
+fn the_bytes_of_compaction_calls_do_not_change() {
+    use crate::compaction::{CompactionBytes, CompactionCall, CompactionReport};
+    /// Id, length and format.
+    const HEAD_BYTES: usize = 13;
+    let mut body = Vec::new();
+    append_request(&mut body, 1, Duration::ZERO, &PeerRequest::Compaction(CompactionCall::Report));
+    assert_eq!(hex(&body[HEAD_BYTES + 4..]), "1500000001000000");
+    body.clear();
+    let bytes = CompactionBytes { done: 1, total: 2, disk_before: 3 };
+    let report = CompactionReport::Ended { bytes, disk_bytes_after: 4, error: None };
+    append_answer(&mut body, 1, &PeerAnswer::Compaction(report));
+    let golden = concat!(
+        "1500000002000000", // compaction: ended
+        "010000000000000002000000000000000300000000000000",
+        "0400000000000000", // disk bytes afterwards
+        "00",               // no error
+    );
+    assert_eq!(hex(&body[HEAD_BYTES..]), golden);
+}
+
+#[test]
 fn requests_and_answers_come_out_as_they_went_in() {
     let founders = vec![registration(1, "a:1")];
     let requests = [

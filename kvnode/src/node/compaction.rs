@@ -1,0 +1,31 @@
+//! Starts and queries compactions on any node.
+
+use std::time::Instant;
+
+use placement::NodeId;
+
+use super::Node;
+use crate::compaction::{CompactionCall, CompactionReport};
+use crate::transport::{PeerAnswer, PeerRequest};
+
+impl Node {
+    /// Executes a call on this node or another one. The caller has checked the feature level.
+    ///
+    /// # Errors
+    /// Why there is no report, for the operator.
+    pub async fn compaction(
+        &self,
+        node: NodeId,
+        call: CompactionCall,
+        deadline: Instant,
+    ) -> Result<CompactionReport, String> {
+        if node == self.id() {
+            return Ok(call.execute(&self.database));
+        }
+        match self.peers.call(node, PeerRequest::Compaction(call), deadline).await {
+            Ok(PeerAnswer::Compaction(report)) => Ok(report),
+            Ok(other) => Err(other.into_refusal().to_string()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+}
