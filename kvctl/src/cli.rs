@@ -7,8 +7,8 @@ use clap::{CommandFactory, Parser, Subcommand};
 use tokio::runtime::Builder;
 
 use crate::commands::{
-    backup, batch, bench, check, completion, credentials, del, dev, drain, export, get, hot,
-    import, init, join, limit, migrate, mirror, node, plan, put, read_only, recover, remove,
+    backup, batch, bench, check, compact, completion, credentials, del, dev, drain, export, get,
+    hot, import, init, join, limit, migrate, mirror, node, plan, put, read_only, recover, remove,
     replace, restore, reweight, ring, scan, scrub, settings, simulate, status, token, upgrade,
     watch,
 };
@@ -61,6 +61,8 @@ pub enum Command {
     Recover(recover::Args),
     /// Compare the copies of all data, or replace those that differ.
     Scrub(scrub::Args),
+    /// Compact the stores of nodes to free disk space.
+    Compact(compact::Args),
     /// Show or change the settings of the cluster.
     Settings(settings::Args),
     /// Refuse writes for some time, or take them again.
@@ -149,6 +151,7 @@ impl Cli {
             Command::Migrate(args) => block_on(migrate::run(globals, args)),
             Command::Recover(args) => block_on(recover::run(globals, args)),
             Command::Scrub(args) => block_on(scrub::run(globals, args)),
+            Command::Compact(args) => block_on(compact::run(globals, args)),
             Command::Settings(args) => block_on(settings::run(globals, &args)),
             Command::ReadOnly(args) => block_on(read_only::run(globals, args)),
             Command::Upgrade(args) => block_on(upgrade::run(globals, args)),

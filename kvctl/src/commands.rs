@@ -5,6 +5,7 @@ pub mod batch;
 pub mod bench;
 mod change;
 pub mod check;
+pub mod compact;
 pub mod completion;
 pub mod credentials;
 pub mod del;

@@ -42,10 +42,18 @@ struct Task {
     is_quiet: bool,
 }
 
+/// What the command shares with the thread that draws.
+#[derive(Debug, Default)]
+struct Counts {
+    done: AtomicU64,
+    /// Replaces the task's total, unless it is 0.
+    total: AtomicU64,
+}
+
 /// How far a command is, while this exists. Threads may share it.
 #[derive(Debug)]
 pub struct Progress {
-    done: Arc<AtomicU64>,
+    counts: Arc<Counts>,
     /// The thread that draws, which ends when the other end of its channel does.
     drawing: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
 }
@@ -80,23 +88,28 @@ impl Progress {
     }
 
     fn start(task: Task) -> Self {
-        let done = Arc::new(AtomicU64::new(0));
+        let counts = Arc::<Counts>::default();
         let (working, has_ended) = mpsc::channel();
-        let counted = Arc::clone(&done);
+        let counted = Arc::clone(&counts);
         let thread = std::thread::Builder::new().name("progress".to_owned());
         // Without it the work goes on all the same.
         let drawing = thread.spawn(move || follow(task, &counted, &has_ended)).ok();
-        Self { done, drawing: drawing.map(|thread| (working, thread)) }
+        Self { counts, drawing: drawing.map(|thread| (working, thread)) }
     }
 
     /// So much is done. What is said at once was done before, and does not count for the rate.
     pub fn set(&self, done: impl TryInto<u64>) {
-        self.done.store(count(done), Ordering::Relaxed);
+        self.counts.done.store(count(done), Ordering::Relaxed);
+    }
+
+    /// Sets the total, for work whose size becomes known after it has started.
+    pub fn set_total(&self, total: u64) {
+        self.counts.total.store(total, Ordering::Relaxed);
     }
 
     /// So much more is done.
     pub fn add(&self, done: u64) {
-        self.done.fetch_add(done, Ordering::Relaxed);
+        self.counts.done.fetch_add(done, Ordering::Relaxed);
     }
 
     /// Leaves nothing on the terminal, as dropping it does.
@@ -118,16 +131,19 @@ impl Drop for Progress {
     }
 }
 
-fn follow(task: Task, done: &AtomicU64, has_ended: &mpsc::Receiver<()>) {
+fn follow(mut task: Task, counts: &Counts, has_ended: &mpsc::Receiver<()>) {
     let is_drawn = terminal::has_last_line();
     let started = Instant::now();
     let (mut speed, mut told) = (Speed::default(), started);
     while has_ended.recv_timeout(DRAW_EVERY) == Err(RecvTimeoutError::Timeout) {
         let now = Instant::now();
         let done = match task.unit {
-            Unit::Pieces | Unit::Bytes => done.load(Ordering::Relaxed),
+            Unit::Pieces | Unit::Bytes => counts.done.load(Ordering::Relaxed),
             Unit::Seconds => now.duration_since(started).as_secs(),
         };
+        if let total @ 1.. = counts.total.load(Ordering::Relaxed) {
+            task.total = Some(total);
+        }
         let line = task.in_words(done, speed.after(now, done));
         if is_drawn {
             let bar = task.total.map(|total| format!("{} ", bar(done, total)));

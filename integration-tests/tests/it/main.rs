@@ -13,6 +13,7 @@
 
 mod any_node;
 mod backed_up;
+mod compacted;
 mod counted;
 mod damaged_copies;
 mod deletions;

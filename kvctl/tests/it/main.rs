@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod compact;
 mod confirmation;
 mod dev;
 mod fake;

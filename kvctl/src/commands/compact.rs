@@ -1,0 +1,142 @@
+//! `kvctl compact`: compacts the stores of nodes, and reports the disk space before and after.
+
+use std::time::{Duration, Instant};
+
+use comfy_table::{Cell, CellAlignment};
+use kvapi::Client;
+use kvapi::compaction::{CompactionRequest, CompactionState, CompactionStatus, NodeCompaction};
+use placement::NodeName;
+
+use crate::exit::{Exit, Failure};
+use crate::globals::Globals;
+use crate::interrupts::unless_interrupted;
+use crate::output::{self, Format, bytes, count};
+use crate::progress::Progress;
+
+/// The pause between two polls doubles from the first value to the second: every poll is written to the audit log.
+const POLL_PAUSE_FIRST: Duration = Duration::from_millis(100);
+const POLL_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// A compacting node that has not responded for this many times `--timeout` is no longer waited for.
+const SILENT_TIMEOUTS_MAX: u32 = 2;
+
+/// Arguments of `compact`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The nodes to compact, all at the same time [default: all nodes].
+    #[arg(value_name = "NODE")]
+    nodes: Vec<NodeName>,
+    /// Show the last requested compaction of each node, without starting one.
+    #[arg(long, conflicts_with = "nodes")]
+    status: bool,
+}
+
+/// Runs the command.
+pub async fn run(globals: &Globals, Args { nodes, status }: Args) -> Result<(), Failure> {
+    let client = globals.client();
+    if status {
+        return print(globals, &client.compaction_status().await?);
+    }
+    const STATUS_HINT: &str = "`kvctl compact --status` shows the progress";
+    let work = async {
+        let started = client.start_compaction(&CompactionRequest { nodes }).await?;
+        let silence_max = globals.timeout.saturating_mul(SILENT_TIMEOUTS_MAX);
+        let followed = follow(&client, started, silence_max).await;
+        followed.map_err(|failure| failure.with_hint(format!("the nodes continue; {STATUS_HINT}")))
+    };
+    let left = || Failure::interrupted("the nodes continue").with_hint(STATUS_HINT);
+    let ended = unless_interrupted(work, left).await?;
+    print(globals, &ended)?;
+    check_finished(&ended)
+}
+
+/// Polls until none of the nodes is compacting.
+async fn follow(
+    client: &Client,
+    started: CompactionStatus,
+    silence_max: Duration,
+) -> Result<CompactionStatus, Failure> {
+    let mut nodes: Vec<_> = started.nodes.into_iter().map(|it| (it, Instant::now())).collect();
+    let is_running = |node: &NodeCompaction| node.state == CompactionState::Running;
+    nodes.iter().filter(|(node, _)| !is_running(node)).for_each(|(node, _)| note_end(node));
+    let progress = Progress::of_bytes(None, "compacted");
+    let mut pause = POLL_PAUSE_FIRST;
+    while nodes.iter().any(|(node, _)| is_running(node)) {
+        let sum = |part: fn(&NodeCompaction) -> u64| {
+            nodes.iter().map(|(node, _)| part(node)).fold(0, u64::saturating_add)
+        };
+        progress.set_total(sum(|node| match node.state {
+            CompactionState::Running => node.bytes_total,
+            _ => node.bytes_done,
+        }));
+        progress.set(sum(|node| node.bytes_done));
+        tokio::time::sleep(pause).await;
+        pause = (2 * pause).min(POLL_PAUSE_MAX);
+        let status = client.compaction_status().await?;
+        for (node, heard_at) in nodes.iter_mut().filter(|(node, _)| is_running(node)) {
+            let latest = latest_of(&node.node, &status);
+            if latest.state == CompactionState::Unreachable && heard_at.elapsed() < silence_max {
+                continue;
+            }
+            (*node, *heard_at) = (latest, Instant::now());
+            if !is_running(node) {
+                note_end(node);
+            }
+        }
+    }
+    Ok(CompactionStatus { nodes: nodes.into_iter().map(|(node, _)| node).collect() })
+}
+
+/// The state of a node that was compacting at the last poll.
+fn latest_of(name: &NodeName, status: &CompactionStatus) -> NodeCompaction {
+    let failed = |error: &str| NodeCompaction {
+        error: Some(error.to_owned()),
+        ..NodeCompaction::new(name.clone(), CompactionState::Failed)
+    };
+    match status.nodes.iter().find(|node| node.node == *name) {
+        None => failed("the node has left the cluster"),
+        Some(node) if node.state == CompactionState::Idle => failed("the node was restarted"),
+        Some(node) => node.clone(),
+    }
+}
+
+fn note_end(node: &NodeCompaction) {
+    let error = node.error.as_ref().map(|error| format!(": {error}")).unwrap_or_default();
+    output::note(&format!("{} {}{error}", node.node, node.state));
+}
+
+fn print(globals: &Globals, status: &CompactionStatus) -> Result<(), Failure> {
+    if globals.output == Format::Json {
+        return output::json(status);
+    }
+    let size = |size: Option<u64>| {
+        Cell::new(size.map_or_else(|| "-".to_owned(), bytes)).set_alignment(CellAlignment::Right)
+    };
+    let row = |node: &NodeCompaction| {
+        let (before, after) = (node.disk_bytes_before, node.disk_bytes_after);
+        // Clients may have written more than was freed.
+        let freed = before.zip(after).map(|(before, after)| before.saturating_sub(after));
+        let state = match (node.state, &node.error) {
+            (CompactionState::Running, _) if node.bytes_total > 0 => {
+                format!("running, {}", output::amount(node.bytes_done, node.bytes_total))
+            }
+            (CompactionState::Failed, Some(error)) => format!("failed: {error}"),
+            (state, _) => state.to_string(),
+        };
+        vec![Cell::new(&node.node), size(before), size(after), size(freed), Cell::new(state)]
+    };
+    let columns = ["node", "before", "after", "freed", "state"];
+    output::text(&globals.text_table(&columns, status.nodes.iter().map(row).collect()))
+}
+
+/// Fails unless every node has finished.
+fn check_finished(status: &CompactionStatus) -> Result<(), Failure> {
+    let unfinished = status.nodes.iter().filter(|node| node.state != CompactionState::Finished);
+    let names: Vec<&str> = unfinished.map(|node| node.node.as_str()).collect();
+    if names.is_empty() {
+        return Ok(());
+    }
+    let message =
+        format!("{} not compacted: {}", count(names.len() as u64, "node"), names.join(", "));
+    let hint = format!("check `kvctl status`, then run `kvctl compact {}`", names.join(" "));
+    Err(Failure::new(Exit::CheckFailed, message).with_hint(hint))
+}
