@@ -97,7 +97,7 @@ async fn delete_many(globals: &Globals, prefix: Bytes, is_confirmed: bool) -> Re
                 progress.set(tally.deleted.get());
                 Ok(())
             };
-            batches.try_for_each_concurrent(BATCHES_IN_FLIGHT, |keys| delete(keys)).await
+            batches.try_for_each_concurrent(BATCHES_IN_FLIGHT, &delete).await
         };
         let left = || Failure::interrupted("run the same command again to delete the rest");
         let ended = unless_interrupted(work, left).await;
