@@ -4,6 +4,7 @@
 //! handles: a bounded queue into the core, tables that the core's thread publishes, and the store.
 
 mod alarms;
+mod allocator;
 pub mod clock;
 pub mod compaction;
 pub mod config;

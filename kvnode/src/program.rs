@@ -13,6 +13,7 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
+use crate::allocator;
 use crate::config::{self, Config, ConfigError, HostPort, Invocation, Machine};
 use crate::http::problem::chain;
 use crate::http::{App, AuditLog, Face, HttpSecurity, serve};
@@ -89,6 +90,7 @@ pub struct TestHooks {
 /// Runs the program with what tests ask for, and ends the process.
 pub fn run_with(arguments: Vec<OsString>, hooks: TestHooks) -> ! {
     end_the_process_on_panic();
+    allocator::share_one_arena();
     let code = match invoke(arguments, hooks) {
         Ok(()) => 0,
         Err(failure) => {

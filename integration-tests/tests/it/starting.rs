@@ -110,6 +110,25 @@ async fn a_start_logs_the_resources_and_the_sizes() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn threads_have_no_malloc_arenas_of_their_own() -> anyhow::Result<()> {
+    /// glibc reserves this much for a thread's arena, aligned; the unused end is inaccessible.
+    const ARENA_BYTES: u64 = 64 << 20;
+    let options = ClusterOptions { nodes: 1, zones: 1, ..Default::default() };
+    let cluster = Cluster::start_unfounded(options).await?;
+    let pid = cluster.node(0).pid().context("the node is not running")?;
+    let maps = std::fs::read_to_string(format!("/proc/{pid}/maps"))?;
+    let address = |text| u64::from_str_radix(text, 16).ok();
+    let reserved = maps.lines().filter_map(|line| line.split_once(" ---p ")?.0.split_once('-'));
+    let arenas = reserved.filter_map(|(start, end)| address(start).zip(address(end))).filter(
+        |(start, end)| {
+            end % ARENA_BYTES == 0 && (ARENA_BYTES / 4 * 3..ARENA_BYTES).contains(&(end - start))
+        },
+    );
+    ensure!(arenas.count() == 0, "{maps}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_directory_has_one_node_at_a_time() -> anyhow::Result<()> {
     let options = ClusterOptions { nodes: 1, zones: 1, ..Default::default() };
     let cluster = Cluster::start(options).await?;
