@@ -232,6 +232,7 @@ impl Large {
             Effect::Prefetch(_) => unreachable!("all rows of these disks are in memory"),
             Effect::Reply { .. }
             | Effect::LoadChanged(_)
+            | Effect::Warm { .. }
             | Effect::LeaderChanged { .. }
             | Effect::DropSnapshot { .. }
             | Effect::SweepGeneration { .. }

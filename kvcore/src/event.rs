@@ -13,7 +13,7 @@ use crate::faults::Hold;
 use crate::flow::{Limit, Load, Pressure};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
 use crate::message::{CopyFailure, DiskRoom, Implausible, PeerMessage};
-use crate::partition::{Command, PartitionDigest, PartitionState, WriteOutcome};
+use crate::partition::{Command, PartitionDigest, PartitionState, RowRead, WriteOutcome};
 use crate::read_gate::ReadGate;
 use crate::snapshot::{BuiltSnapshot, SnapshotManifest};
 use crate::storage::{FetchedRow, Prefetch, PrefetchTicket};
@@ -223,6 +223,15 @@ pub enum Effect<R> {
     },
     /// Read rows from the disk and say [`Event::Prefetched`]. The partition applies nothing until then.
     Prefetch(Prefetch),
+    /// Read rows into the store's cache, if there is time: entries that are not committed yet will need them.
+    Warm {
+        /// The partition.
+        partition: PartitionId,
+        /// Its current generation.
+        generation: Generation,
+        /// The rows.
+        rows: Vec<RowRead>,
+    },
     /// Write a partition's current state to a snapshot file and say [`Event::SnapshotBuilt`].
     BuildSnapshot {
         /// The group.

@@ -65,3 +65,16 @@ pub(crate) fn lower_priority(niceness: i32) {
         tracing::debug!(%error, "cannot lower the priority of a thread");
     }
 }
+
+/// Lets the calling thread wait for its turn when it wakes up, with its share of the CPU unchanged. For threads that
+/// wake thousands of times a second, and would interrupt the core's thread each time.
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "no safe wrapper exists for sched_setscheduler")]
+pub(crate) fn never_preempt() {
+    // SAFETY: all zeros are valid parameters, and they outlive the call. If it fails, nothing has changed.
+    unsafe { libc::sched_setscheduler(0, libc::SCHED_BATCH, &std::mem::zeroed()) };
+}
+
+/// Only Linux has this policy.
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn never_preempt() {}

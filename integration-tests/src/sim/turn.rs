@@ -197,7 +197,7 @@ impl World {
                     process.copying.retain(|(of, _), _| *of != group);
                 }
             }
-            Effect::LeaderChanged { .. } => {}
+            Effect::LeaderChanged { .. } | Effect::Warm { .. } => {}
             Effect::ViewChanged(_) => self.counters.views_changed += 1,
             Effect::DataReplaced { group: _ } => self.counters.damage_mended += 1,
             Effect::DifferenceOver { group: _ } => {}

@@ -23,7 +23,7 @@ const REJECT: u16 = 1000;
 /// Pressure at which a follower stops taking entries. The margin is for writes that leaders have already admitted.
 const STOP: u16 = 1200;
 /// What a leader takes beyond [`REJECT`] while its followers keep up, so that it has time to hand over.
-const LEADER_MARGIN: u16 = 500;
+const LEADER_MARGIN: u16 = 900;
 /// Bytes per second that a node admits at [`SLOW`]. The rate falls with the square of what is left to the limit.
 const RATE_MAX: u64 = 64 << 20;
 const RATE_MIN: u64 = 256 << 10;
@@ -35,8 +35,10 @@ const STRAINED_FACTOR: u32 = 4;
 const STRAINED_MAX: Duration = Duration::from_secs(180);
 /// A node counts as behind for this long after it last refused entries.
 const BEHIND_FOR: Duration = Duration::from_secs(10);
-/// A node that is behind and still at its limit after this long hands its leaderships over.
+/// A node that is behind and still at its limit after this long hands its leaderships over. At [`HAND_OVER`] it
+/// does not wait.
 const HAND_OVER_AFTER: Duration = Duration::from_secs(2);
+const HAND_OVER: u16 = 1300;
 /// A node that has been silent for this long is not counted on.
 const SILENCE_MAX: Duration = Duration::from_millis(1500);
 
@@ -237,9 +239,9 @@ impl Flow {
 
     /// Whether this node should let others lead.
     pub fn hands_over(&self, now: Time) -> bool {
-        let Pressure { per_mille, limit } = self.here.pressure;
+        let per_mille = self.here.pressure.per_mille;
         let has_lasted = self.behind.is_some_and(|(since, _)| now.since(since) >= HAND_OVER_AFTER);
-        limit == Limit::WriteStall || (has_lasted && per_mille >= REJECT)
+        per_mille >= HAND_OVER || (has_lasted && per_mille >= REJECT)
     }
 
     /// When a write of so many bytes may be proposed under a pressure; the limit if it is rejected.

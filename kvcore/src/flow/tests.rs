@@ -1,1 +1,84 @@
+use super::*;
 
+const TICK: Duration = Duration::from_millis(100);
+
+fn pressure(per_mille: u16) -> Pressure {
+    Pressure { per_mille, limit: Limit::Level0 }
+}
+
+fn voter(per_mille: u16, pace: Pace) -> Voter {
+    Voter { load: Load { pressure: pressure(per_mille), pace }, follows: true }
+}
+
+/// The pressure by which the first voter admits writes as the leader.
+fn of_group(voters: [Voter; 3]) -> u16 {
+    pressure_of_group(voters[0].load, &voters).per_mille
+}
+
+/// Keeps the store under a pressure for so many seconds.
+fn press(flow: &mut Flow, now: &mut Time, per_mille: u16, seconds: u32) -> Pace {
+    flow.store = pressure(per_mille);
+    for _ in 0..10 * seconds {
+        *now = *now + TICK;
+        flow.measure(Pressure::default(), *now);
+    }
+    flow.here().pace
+}
+
+#[test]
+fn writes_are_held_back_only_when_no_majority_keeps_up() {
+    let (calm, behind) = (voter(0, Pace::KeepsUp), voter(1300, Pace::Behind));
+    let strained = |per_mille| voter(per_mille, Pace::Strained);
+    assert_eq!(of_group([calm, calm, behind]), 0);
+    assert_eq!(of_group([calm, calm, strained(900)]), 0);
+    assert_eq!(of_group([strained(0), strained(700), strained(900)]), 900);
+    assert_eq!(of_group([calm, strained(700), behind]), 700);
+    assert_eq!(of_group([calm, behind, behind]), 1300);
+    // A follower that is down is no part of a majority.
+    assert_eq!(of_group([calm, Voter { follows: false, ..calm }, strained(900)]), 900);
+    // A leader has time to hand over, but not without a limit.
+    assert!(of_group([behind, calm, calm]) < REJECT);
+    assert!(of_group([voter(1900, Pace::Behind), calm, calm]) >= REJECT);
+}
+
+#[test]
+fn the_admitted_rate_falls_with_the_pressure_and_no_write_waits_long() {
+    let admitted_mib = |per_mille| {
+        let (mut flow, mut admitted) = (Flow::default(), 0);
+        for millisecond in 0..10_000 {
+            let now = Time::from_nanos(millisecond * 1_000_000);
+            match flow.admit(pressure(per_mille), 1 << 17, now) {
+                Ok(at) if at.since(now) <= DELAY_MAX => admitted += 1,
+                refused => assert_eq!(refused, Err(Limit::Level0)),
+            }
+        }
+        admitted / 8 / 10
+    };
+    assert_eq!([599, 600, 800, 900, 1000].map(admitted_mib), [125, 67, 16, 4, 0]);
+}
+
+#[test]
+fn a_node_stays_strained_for_longer_the_longer_it_was_under_pressure() {
+    let (mut flow, mut now) = (Flow::default(), Time::ZERO);
+    assert_eq!(press(&mut flow, &mut now, 599, 60), Pace::KeepsUp);
+    assert_eq!(press(&mut flow, &mut now, 700, 1), Pace::Strained);
+    assert_eq!(press(&mut flow, &mut now, 0, 5), Pace::KeepsUp);
+    press(&mut flow, &mut now, 700, 600);
+    assert_eq!(press(&mut flow, &mut now, 0, 170), Pace::Strained);
+    assert_eq!(press(&mut flow, &mut now, 0, 11), Pace::KeepsUp);
+}
+
+#[test]
+fn a_spike_moves_no_leadership_but_a_stall_does_at_once() {
+    let (mut flow, mut now) = (Flow::default(), Time::ZERO);
+    assert_eq!(press(&mut flow, &mut now, STOP, 1), Pace::Behind);
+    assert!(flow.here().refuses_entries() && !flow.hands_over(now));
+    assert_eq!(press(&mut flow, &mut now, 0, 5), Pace::Behind);
+    assert!(!flow.here().refuses_entries() && !flow.hands_over(now));
+    assert_eq!(press(&mut flow, &mut now, 0, 6), Pace::KeepsUp);
+    press(&mut flow, &mut now, STOP, 3);
+    assert!(flow.hands_over(now));
+    let mut stalled = Flow { store: Pressure::STALLED, ..Flow::default() };
+    stalled.measure(Pressure::default(), now);
+    assert!(stalled.hands_over(now));
+}

@@ -122,6 +122,7 @@ impl<R> Replica<R> {
         if entries.is_empty() {
             return;
         }
+        self.warm(&entries, turn);
         let group = self.group;
         let (beyond, terms_changed) = self.raw.mut_store().append(&entries);
         turn.write(WriteOp::Append { group, entries });

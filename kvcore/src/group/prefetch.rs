@@ -6,11 +6,14 @@
 //!
 //! A parked partition is not written to, so rows are current when they arrive. A row that is kept here, or its
 //! absence, is void once its key is written or a snapshot is installed.
+//!
+//! Parking costs a turn. So while misses are frequent, the shell also warms the cache for entries as they are
+//! appended, and the read overlaps with replication. Nothing depends on that.
 
 use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
-use raft::eraftpb::EntryType;
+use raft::eraftpb::{Entry, EntryType};
 
 use super::replica::{Machine, Replica};
 use super::turn::Turn;
@@ -20,6 +23,12 @@ use crate::storage::{FetchedRow, Prefetch, PrefetchTicket, Unreadable};
 
 /// No further entry is looked at once so many rows are to be read.
 const ROWS_AHEAD_MAX: usize = 1024;
+
+/// Each miss on a node has the cache warmed for so many of its next entries, up to [`WARM_ENTRIES_MAX`].
+const WARM_ENTRIES_PER_MISS: u32 = 32;
+const WARM_ENTRIES_MAX: u32 = 1024;
+/// An entry that reads more rows is not warmed for: they might evict each other, and one turn is little beside them.
+const WARM_ROWS_MAX: usize = 64;
 
 /// The rows that were read for a partition.
 #[derive(Debug, Default)]
@@ -117,17 +126,32 @@ impl<R> Replica<R> {
         self.committed.iter().map(|entry| ENTRY_BYTES + entry.data.len() as u64).sum()
     }
 
+    /// Has the cache warmed for entries that are being appended, if the node has had misses lately.
+    pub(super) fn warm(&self, entries: &[Entry], turn: &mut Turn<'_, R>) {
+        let Some(partition) = self.group.partition() else { return };
+        let log = self.log();
+        for entry in entries {
+            if *turn.warm_entries == 0 {
+                return;
+            }
+            *turn.warm_entries -= 1;
+            let mut forecast = Forecast::new(&log.progress.state);
+            add_entry(&mut forecast, entry);
+            if (1..=WARM_ROWS_MAX).contains(&forecast.rows.len()) {
+                let (generation, rows) = (log.record.generation, forecast.rows);
+                turn.effects.push(Effect::Warm { partition, generation, rows });
+            }
+        }
+    }
+
     /// The next entry cannot be applied without a row that is not in memory.
     pub(super) fn park(&mut self, missing: RowRead, turn: &mut Turn<'_, R>) {
         let log = self.raw.store();
         let mut forecast = Forecast::new(&log.progress.state);
         forecast.rows.push(missing);
-        for entry in
-            self.committed.iter().filter(|it| it.get_entry_type() == EntryType::EntryNormal)
-        {
-            if let Ok(payload) = EntryPayload::decode_shared(&entry.data) {
-                payload.commands.iter().for_each(|command| forecast.add(command));
-            }
+        *turn.warm_entries = (*turn.warm_entries + WARM_ENTRIES_PER_MISS).min(WARM_ENTRIES_MAX);
+        for entry in &self.committed {
+            add_entry(&mut forecast, entry);
             if forecast.rows.len() >= ROWS_AHEAD_MAX {
                 break;
             }
@@ -156,5 +180,13 @@ impl<R> Replica<R> {
                 prefetched.rows(kind).insert(key, Row { need, value });
             }
         }
+    }
+}
+
+fn add_entry(forecast: &mut Forecast, entry: &Entry) {
+    if entry.get_entry_type() == EntryType::EntryNormal
+        && let Ok(payload) = EntryPayload::decode_shared(&entry.data)
+    {
+        payload.commands.iter().for_each(|command| forecast.add(command));
     }
 }

@@ -39,6 +39,7 @@ pub(crate) const BIRTH: LogPosition = LogPosition { index: LogIndex(1), term: Te
 
 /// The state machine that a group drives.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "all replicas but one are partitions")]
 pub(crate) enum Machine {
     /// Group 0: the cluster state, absent until a replica that is no founder got its snapshot.
     Cluster(Option<Arc<ClusterState>>),

@@ -29,6 +29,8 @@ pub(crate) struct Turn<'a, R> {
     pub record_bytes: usize,
     /// Bytes of values that each partition may read ahead.
     pub prefetch_bytes: usize,
+    /// For how many more entries the store's cache is warmed as they are appended.
+    pub warm_entries: &'a mut u32,
     pub effects: &'a mut Vec<Effect<R>>,
     /// What leaves for learners with the next tick.
     pub learner_mail: &'a mut LearnerMail,

@@ -81,6 +81,7 @@ pub struct Core<R> {
     pub(super) misrouted_per_mille: u32,
     pub(super) rooms: Rooms,
     flow: Flow,
+    warm_entries: u32,
     pub(super) scrubber: Scrubber,
     /// The partition that was looked into last for what has expired.
     pub(super) expired_last: GroupId,
@@ -122,6 +123,7 @@ impl<R> Core<R> {
             misrouted_per_mille: 0,
             rooms: Rooms::default(),
             flow: Flow::default(),
+            warm_entries: 0,
             scrubber: Scrubber::default(),
             expired_last: GroupId::CLUSTER,
             view_changes: RecentChanges::default(),
@@ -249,6 +251,7 @@ impl<R> Core<R> {
         let mut clocks = std::mem::take(&mut self.clocks);
         let mut view_changes = std::mem::take(&mut self.view_changes);
         let mut flow = std::mem::take(&mut self.flow);
+        let mut warm_entries = self.warm_entries;
         let mut turn = Turn {
             now,
             settings: &settings,
@@ -265,6 +268,7 @@ impl<R> Core<R> {
             clocks: &mut clocks,
             rooms: self.rooms.clone(),
             flow: &mut flow,
+            warm_entries: &mut warm_entries,
             view_changes: &mut view_changes,
             after_sync: Vec::new(),
             muted: self.disk.waiting(now) >= settings.disk_stall * 2,
@@ -306,6 +310,7 @@ impl<R> Core<R> {
         self.learner_mail = learner_mail;
         self.clocks = clocks;
         self.flow = flow;
+        self.warm_entries = warm_entries;
         self.view_changes = view_changes;
         self.write(batch, store)?;
         for &group in &touched {

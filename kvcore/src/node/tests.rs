@@ -1,6 +1,7 @@
 mod durable;
 mod expiry;
 mod harness;
+mod prefetch;
 mod reads;
 mod refused;
 

@@ -374,7 +374,7 @@ fn increment<R: Records>(
     by: i64,
     lifetime: Lifetime,
 ) -> Result<WriteResult, R::Error> {
-    let current = records.counter(&key)?.filter(|record| record.head().is_live(state.clock_ms));
+    let current = if_live(state, records.counter(&key)?);
     let before = match &current {
         None => 0,
         Some(record) => match parse_number(&record.value) {
@@ -546,7 +546,11 @@ fn live_record<R: Records>(
     records: &R,
     key: &[u8],
 ) -> Result<Option<Record>, R::Error> {
-    Ok(records.record(key)?.filter(|record| record.head().is_live(state.clock_ms)))
+    Ok(if_live(state, records.record(key)?))
+}
+
+fn if_live(state: &PartitionState, record: Option<Record>) -> Option<Record> {
+    record.filter(|record| record.head().is_live(state.clock_ms))
 }
 
 fn refused<R: Records>(

@@ -1,6 +1,7 @@
 mod events;
 mod garbled;
 mod read_only;
+mod reads;
 mod restored;
 mod writes;
 

@@ -56,6 +56,7 @@ impl Executor {
                 self.peers.send(*to, std::mem::take(messages));
             }
         }
+        self.prefetcher.end_turn();
     }
 
     fn level(&self) -> Level {
@@ -81,6 +82,9 @@ impl Executor {
                 self.background.start(Job::FetchEntries { group, low, high, bytes_max });
             }
             Effect::Prefetch(request) => self.prefetcher.start(request),
+            Effect::Warm { partition, generation, rows } => {
+                self.prefetcher.warm(partition, generation, rows);
+            }
             Effect::LoadChanged(load) => self.load.changed(load),
             Effect::BuildSnapshot { group } => self.background.start(Job::BuildSnapshot { group }),
             Effect::DropSnapshot { group: _, manifest } => {

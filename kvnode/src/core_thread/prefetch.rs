@@ -1,25 +1,35 @@
-//! Reads rows from the disk for partitions that cannot apply their next entry without them.
+//! Reads rows from the disk for partitions that cannot apply their next entry without them, and warms the cache for
+//! entries that are still to be committed.
 //!
-//! A cloud disk takes a millisecond for a read but serves many at a time, so the rows of a request are read side by
-//! side. Threads are started when they are needed and end when they are idle. The queue needs no bound: the core has
-//! at most one request for each partition.
+//! A cloud disk takes a millisecond for a read but serves many at a time, so rows are read side by side. Threads are
+//! started when they are needed and end when they are idle. Requests need no bound: the core has at most one for each
+//! partition.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use kvcore::Event;
-use kvcore::partition::Need;
+use bytes::Bytes;
+use kvcore::partition::{Need, RowRead};
 use kvcore::storage::{FetchedRow, Prefetch, Unreadable};
+use kvcore::{Event, Generation};
 use metrics::{Counter, counter};
+use placement::PartitionId;
 use storage::{Database, chain};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::core_handle::CoreHandle;
 use crate::fatal::AbortOnPanic;
+use crate::threads::never_preempt;
 
-/// Reads in progress on a node, and for one request.
+/// Reads in progress on a node: for requests, for one of them, and to warm the cache.
 const READS_MAX: usize = 64;
 const READS_PER_REQUEST_MAX: usize = 16;
+const WARMERS_MAX: usize = 32;
+/// Rows that may wait for each thread that warms the cache before another is woken. Waking one costs as much as a read.
+const ROWS_PER_WARMER: usize = 8;
+/// Beyond this, rows to warm are dropped: their entries would be committed before they are read.
+const WARM_ROWS_MAX: usize = 512;
 
 /// The threads. Dropping it lets them finish what they have begun.
 pub(super) struct Prefetcher {
@@ -27,8 +37,18 @@ pub(super) struct Prefetcher {
     threads: Option<Runtime>,
     database: Database,
     core: CoreHandle,
+    warming: Arc<Mutex<Warming>>,
+    /// Whether the turn has added rows to warm.
+    has_news: bool,
     requests: Counter,
     rows: Counter,
+}
+
+/// Rows that wait to be read into the cache, and how many threads do that.
+#[derive(Default)]
+struct Warming {
+    rows: VecDeque<(PartitionId, Generation, Bytes)>,
+    threads: usize,
 }
 
 /// A request that several threads work on.
@@ -47,13 +67,16 @@ struct Job {
 impl Prefetcher {
     pub fn new(database: Database, core: CoreHandle) -> std::io::Result<Self> {
         let threads = Builder::new_current_thread()
-            .max_blocking_threads(READS_MAX)
+            .max_blocking_threads(READS_MAX + WARMERS_MAX)
             .thread_name("prefetch")
+            .on_thread_start(never_preempt)
             .build()?;
         Ok(Self {
             threads: Some(threads),
             database,
             core,
+            warming: Arc::default(),
+            has_news: false,
             requests: counter!("ringkv_prefetches_total"),
             rows: counter!("ringkv_prefetched_rows_total"),
         })
@@ -77,10 +100,39 @@ impl Prefetcher {
             threads.spawn_blocking(move || job.work());
         }
     }
+
+    /// Queues rows to be read into the cache; [`Prefetcher::end_turn`] starts that.
+    pub fn warm(&mut self, partition: PartitionId, generation: Generation, rows: Vec<RowRead>) {
+        let mut warming = lock(&self.warming);
+        if warming.rows.len() < WARM_ROWS_MAX {
+            self.rows.increment(rows.len() as u64);
+            warming
+                .rows
+                .extend(rows.into_iter().map(|it| (partition, generation.of(it.kind), it.key)));
+            self.has_news = true;
+        }
+    }
+
+    /// Wakes as many threads as the queued rows call for.
+    pub fn end_turn(&mut self) {
+        let (true, Some(threads)) = (std::mem::take(&mut self.has_news), &self.threads) else {
+            return;
+        };
+        let mut warming = lock(&self.warming);
+        let wanted = warming.rows.len().div_ceil(ROWS_PER_WARMER).min(WARMERS_MAX);
+        let more = wanted.saturating_sub(warming.threads);
+        warming.threads += more;
+        drop(warming);
+        for _ in 0..more {
+            let (warming, database) = (Arc::clone(&self.warming), self.database.clone());
+            threads.spawn_blocking(move || warm(&warming, &database));
+        }
+    }
 }
 
 impl Drop for Prefetcher {
     fn drop(&mut self) {
+        lock(&self.warming).rows.clear();
         // Without waiting: a node that fails to start drops this within an asynchronous task.
         if let Some(threads) = self.threads.take() {
             threads.shutdown_background();
@@ -95,7 +147,7 @@ impl Job {
         let places = std::iter::repeat_with(|| self.next.fetch_add(1, Ordering::Relaxed));
         let places = places.take_while(|place| *place < self.request.rows.len());
         let fetched: Vec<FetchedRow> = places.filter_map(|place| self.read(place)).collect();
-        let mut done = self.done.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut done = lock(&self.done);
         let (rows, readers) = &mut *done;
         rows.extend(fetched);
         *readers -= 1;
@@ -123,4 +175,23 @@ impl Job {
         }
         Some((wanted.clone(), row.map_err(|error| Unreadable { reason: chain(&error) })))
     }
+}
+
+/// Reads rows into the cache until none is queued.
+fn warm(warming: &Mutex<Warming>, database: &Database) {
+    let _abort = AbortOnPanic("a prefetch thread");
+    loop {
+        let mut queue = lock(warming);
+        let Some((partition, generation, key)) = queue.rows.pop_front() else {
+            queue.threads -= 1;
+            return;
+        };
+        drop(queue);
+        // Whoever needs the row meets the error again.
+        let _ = database.record_bytes(partition, generation, &key, true);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

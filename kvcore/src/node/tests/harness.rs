@@ -197,6 +197,8 @@ pub struct Trio {
     pub refused: Vec<(NodeId, GroupId, Implausible)>,
     /// All requests for rows so far, each with its node.
     pub prefetches: Vec<(usize, Prefetch)>,
+    /// Rows for which a cache was to be warmed.
+    pub rows_warmed: usize,
     /// Answers to them that are held back; none while disks answer at once.
     pub slow_reads: Option<Vec<(usize, Event<u64>)>>,
     /// Entries with commands sent to each node so far.
@@ -236,7 +238,10 @@ impl Trio {
 
     /// A cluster in which an upgrade has yet to be finished, unless the level is the newest.
     pub fn found_at(level: Level, bits: u8) -> Self {
-        let settings = Settings::default();
+        Self::found_with(Settings::default(), level, bits)
+    }
+
+    pub fn found_with(settings: Settings, level: Level, bits: u8) -> Self {
         let mut trio = Self {
             nodes: Vec::new(),
             stopped: BTreeMap::new(),
@@ -247,6 +252,7 @@ impl Trio {
             raft_messages: 0,
             refused: Vec::new(),
             prefetches: Vec::new(),
+            rows_warmed: 0,
             slow_reads: None,
             entries_sent: [0; 3],
         };
@@ -401,6 +407,7 @@ impl Trio {
                     None => mail.push_back(answer),
                 }
             }
+            Effect::Warm { rows, .. } => self.rows_warmed += rows.len(),
             Effect::BuildSnapshot { group } => {
                 mail.push_back((number, Event::SnapshotBuilt { group, snapshot: None }));
             }

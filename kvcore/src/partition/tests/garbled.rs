@@ -10,7 +10,7 @@ use crate::partition::{
     RecordHead, RecordMap, Restored, Write,
 };
 
-fn any_command() -> impl Strategy<Value = Command> {
+pub(super) fn any_command() -> impl Strategy<Value = Command> {
     let writes = || proptest::collection::vec(any_write(), 0..4);
     prop_oneof![
         4 => any_write().prop_map(Command::Write),

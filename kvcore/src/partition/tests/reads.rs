@@ -1,0 +1,119 @@
+//! The forecast of reads names all that commands read, and no more of a row is needed than it says.
+
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use proptest::prelude::*;
+
+use super::garbled::any_command;
+use crate::ids::Version;
+use crate::partition::system::Memory;
+use crate::partition::{
+    Action, Command, Condition, Forecast, Lifetime, Need, PartitionState, Record, RecordHead,
+    RecordMap, Records, RowKind, RowRead, Write, apply,
+};
+
+/// Rows of which only those that were forecast may be read, and only as far as that said.
+struct Foreseen<'a> {
+    rows: &'a mut RecordMap,
+    forecast: &'a [RowRead],
+}
+
+impl Foreseen<'_> {
+    fn read(&self, kind: RowKind, key: &[u8], need: Need) -> Option<Bytes> {
+        let is_it = |row: &RowRead| row.kind == kind && row.key == key && row.need >= need;
+        assert!(self.forecast.iter().any(is_it), "{key:?} for {need:?}: {:?}", self.forecast);
+        let rows = if kind == RowKind::Record { &self.rows.records } else { &self.rows.system };
+        rows.get(key).map(|row| need.of(row))
+    }
+}
+
+impl Records for Foreseen<'_> {
+    type Error = Infallible;
+
+    fn head(&self, key: &[u8]) -> Result<Option<RecordHead>, Infallible> {
+        let row = self.read(RowKind::Record, key, Need::Head);
+        Ok(row.map(|row| RecordHead::decode(&row).expect("a head")))
+    }
+
+    fn record(&self, key: &[u8]) -> Result<Option<Record>, Infallible> {
+        let row = self.read(RowKind::Record, key, Need::Whole);
+        Ok(row.map(|row| Record::decode(row).expect("a record")))
+    }
+
+    fn counter(&self, key: &[u8]) -> Result<Option<Record>, Infallible> {
+        let row = self.read(RowKind::Record, key, Need::Number);
+        Ok(row.map(|row| Record::decode(row).expect("a record")))
+    }
+
+    fn memory(&self, row: &[u8]) -> Result<Option<Memory>, Infallible> {
+        let row = self.read(RowKind::System, row, Need::Whole);
+        Ok(row.map(|row| Memory::decode(&row).expect("a memory")))
+    }
+
+    fn put(&mut self, key: Bytes, record: Record) {
+        self.rows.put(key, record);
+    }
+
+    fn delete(&mut self, key: Bytes) {
+        self.rows.delete(key);
+    }
+
+    fn put_system(&mut self, row: Bytes, value: Bytes) {
+        self.rows.put_system(row, value);
+    }
+
+    fn delete_system(&mut self, row: Bytes) {
+        self.rows.delete_system(row);
+    }
+}
+
+/// Applies commands to both sides, and compares.
+fn check(state: &mut PartitionState, rows: &mut RecordMap, commands: Vec<Command>) {
+    let mut forecast = Forecast::new(state);
+    commands.iter().for_each(|command| forecast.add(command));
+    let (mut plain_state, mut plain) = (*state, rows.clone());
+    for command in commands {
+        let mut foreseen = Foreseen { rows, forecast: &forecast.rows };
+        let Ok(outcome) = apply(state, &mut foreseen, command.clone());
+        assert_eq!(outcome, plain.apply(&mut plain_state, command));
+    }
+    assert_eq!((&*state, &*rows), (&plain_state, &plain));
+}
+
+proptest! {
+    #[test]
+    fn commands_read_nothing_but_what_was_forecast(
+        entries in proptest::collection::vec(proptest::collection::vec(any_command(), 1..5), 1..12),
+    ) {
+        let (mut state, mut rows) = (PartitionState::default(), RecordMap::default());
+        for mut commands in entries {
+            state.advance_clock(state.clock_ms + 40);
+            commands.push(Command::Expire { due: rows.expired(0, state.clock_ms, 9).0 });
+            check(&mut state, &mut rows, commands);
+        }
+    }
+}
+
+#[test]
+fn a_counter_needs_little_of_a_long_value_whether_that_is_a_number_or_not() {
+    for value in [format!("{}41", "0".repeat(100_000)), "9".repeat(100_000)] {
+        let (mut state, mut rows) = (PartitionState::default(), RecordMap::default());
+        let (key, content_type) = (Bytes::from_static(b"n"), Some("text/csv".to_owned()));
+        let record =
+            Record { version: Version(1), expires_at_ms: None, content_type, value: value.into() };
+        assert!(Need::Number.of(&record.encode()).len() < 50);
+        rows.put(key.clone(), record);
+        let action = Action::Increment { by: 1, lifetime: Lifetime::Unlimited };
+        let write = Write { key, action, condition: Condition::Always, once: None };
+        check(&mut state, &mut rows, vec![Command::Write(write)]);
+    }
+}
+
+#[test]
+fn a_plain_put_reads_nothing() {
+    let mut forecast = Forecast::new(&PartitionState::default());
+    let (key, value, condition) = (Bytes::from_static(b"k"), Bytes::new(), Condition::Always);
+    forecast.add(&Command::Put { key, value, content_type: None, condition });
+    assert_eq!(forecast.rows, []);
+}
