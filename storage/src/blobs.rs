@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -15,6 +16,7 @@ use super::database::Database;
 use super::error::{StorageError, chain};
 use super::keys::{self, Family, KeyRange};
 use super::read_point::ReadPoint;
+use super::trash;
 use super::wal::masked_crc32c;
 
 /// Layout of a blob file (`blob_log_format.h`): a header, records, a footer. A record starts with the lengths of its
@@ -115,6 +117,30 @@ impl Database {
         Ok(files)
     }
 
+    /// Deletes blob files that are incomplete and not in use. RocksDB keeps every file without a footer, such as one
+    /// that was truncated, or begun by a flush that a crash or a full disk cut short.
+    pub(super) fn discard_incomplete_blob_files(&self) -> io::Result<()> {
+        // Files from this number on are still being written. It is asked for after the listing, and before the live files.
+        let data = self.family(Family::Data);
+        let pending = "rocksdb.min-obsolete-sst-number-to-keep";
+        let mut files = self.blob_files()?;
+        let written_from = self.property(Family::Data, pending);
+        files.retain(|file| file.number < written_from);
+        if files.len() as u64 <= self.property(Family::Data, "rocksdb.num-blob-files") {
+            return Ok(());
+        }
+        files.retain(|file| matches!(has_footer(&file.path), Ok(false)));
+        if files.is_empty() {
+            return Ok(());
+        }
+        // This walks over all files, so it comes last.
+        let Ok(Some(live)) = self.inner.db.property_value_cf(data, "rocksdb.sstables") else {
+            return Ok(());
+        };
+        files.retain(|file| !live.contains(&format!("blob_file_number: {} ", file.number)));
+        files.iter().try_for_each(|file| trash::discard(&file.path))
+    }
+
     /// Reads all data, unless `go_on` says no. Returns `None` if all of it is readable. Otherwise it returns the
     /// partitions whose replicas are affected, with the reasons; none if only data that waits to be swept is.
     pub(super) fn unreadable_replicas(
@@ -175,7 +201,14 @@ fn check(path: &Path) -> io::Result<bool> {
         }
         left -= with_head;
     }
-    let mut footer = [0; FILE_FOOTER_BYTES];
-    file.read_exact(&mut footer)?;
-    Ok(header.starts_with(&MAGIC) && footer[28..] == masked_crc32c(&footer[..28]))
+    Ok(header.starts_with(&MAGIC) && has_footer(path)?)
+}
+
+fn has_footer(path: &Path) -> io::Result<bool> {
+    let (file, mut footer) = (File::open(path)?, [0; FILE_FOOTER_BYTES]);
+    let Some(at) = file.metadata()?.len().checked_sub(FILE_FOOTER_BYTES as u64) else {
+        return Ok(false);
+    };
+    file.read_exact_at(&mut footer, at)?;
+    Ok(footer[28..] == masked_crc32c(&footer[..28]))
 }

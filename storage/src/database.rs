@@ -178,7 +178,7 @@ impl Database {
     /// # Errors
     /// [`StorageError::Engine`]: nothing is known of what is durable, the node must stop.
     pub fn sync(&self) -> Result<(), StorageError> {
-        no_room::write(self.path(), || {
+        no_room::write(self, || {
             let synced = self.inner.db.flush_wal(true);
             synced.map_err(StorageError::engine("syncing the write-ahead log"))
         })
@@ -249,7 +249,7 @@ fn open_engine(
     let (path, store) = (&directory.path, directory.store());
     let io = |source| OpenError::Io { what: "opening data directory", path: path.clone(), source };
     let level = directory.level();
-    let open = || {
+    let open = |settings: &StorageSettings, compacts| {
         let mut options = options::database(settings, directory.fresh)?;
         trash::postpone_deletions(&mut options)?;
         DB::open_cf_descriptors(&options, &store, options::families(settings, compacts, level)?)
@@ -279,7 +279,12 @@ fn open_engine(
             return Err(OpenError::Damaged { path: path.clone(), source });
         }
     }
-    open().map_err(refusal)
+    if settings.compaction_bytes_per_second > 0 && !directory.fresh {
+        // Opening flushes what the write-ahead log holds, which the limit would stretch to minutes.
+        let unlimited = StorageSettings { compaction_bytes_per_second: 0, ..settings.clone() };
+        drop(open(&unlimited, false).map_err(refusal)?);
+    }
+    open(settings, compacts).map_err(refusal)
 }
 
 impl std::fmt::Debug for Database {

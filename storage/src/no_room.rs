@@ -1,17 +1,19 @@
 //! A disk on which not a byte is left. The guard keeps the node from filling its disk, but not others that use it.
 //!
 //! RocksDB takes writes again by itself once there is room, unless the disk was full at the moment when it began a
-//! new file of its log: then only opening the store anew helps.
+//! new file of its log: then only opening the store anew helps. So it does on a small disk, since RocksDB waits for
+//! as much room as a full memtable takes.
 
-use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use super::database::Database;
 use super::error::{OpenError, StorageError, chain};
 use super::fatal::start_anew;
+use super::stats::FLUSH_BYTES_MIN;
 
-/// Free bytes with which a store opens and takes writes: a memtable's file and the next file of the log.
-const ROOM: u64 = 128 << 20;
+/// The most free bytes that are waited for before the store is opened again. It needs room for what its memtables hold.
+const ROOM_MAX: u64 = 128 << 20;
 /// RocksDB looks every five seconds whether it can go on.
 const RECOVERY: Duration = Duration::from_secs(12);
 /// Between two looks at the disk.
@@ -19,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Writes, and where the disk has no room at all waits until it has.
 pub(super) fn write<T>(
-    directory: &Path,
+    database: &Database,
     mut write: impl FnMut() -> Result<T, StorageError>,
 ) -> Result<T, StorageError> {
     let mut room_since = None;
@@ -33,7 +35,9 @@ pub(super) fn write<T>(
         if !std::mem::replace(&mut waits, true) {
             tracing::warn!("the disk has no room at all: the node waits for some");
         }
-        match has_room(directory) {
+        match available(database.path())
+            >= ROOM_MAX.min(database.unflushed_bytes() + FLUSH_BYTES_MIN)
+        {
             true if room_since.get_or_insert_with(Instant::now).elapsed() > RECOVERY => {
                 start_anew()
             }
@@ -60,15 +64,14 @@ pub(super) fn open<T>(
             done => return done,
         }
         // It may fail with more room than that, too.
+        let wanted = ROOM_MAX.min(available(directory) + FLUSH_BYTES_MIN);
         std::thread::sleep(RECOVERY / 4);
-        while !has_room(directory) {
+        while available(directory) < wanted {
             std::thread::sleep(PAUSE);
         }
     }
 }
 
-fn has_room(directory: &Path) -> bool {
-    let room =
-        |status: rustix::fs::StatVfs| status.f_bavail.saturating_mul(status.f_frsize) >= ROOM;
-    rustix::fs::statvfs(directory).map_err(io::Error::from).is_ok_and(room)
+fn available(directory: &Path) -> u64 {
+    rustix::fs::statvfs(directory).map_or(0, |it| it.f_bavail.saturating_mul(it.f_frsize))
 }

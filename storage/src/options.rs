@@ -82,6 +82,8 @@ pub(super) fn database(
     // A new log file names the size and last sequence number of the one before it, so that a hole
     // between two log files refuses to open. The wrapper has no setter for this one.
     let mut options = Options::default().get_options_from_string("track_and_verify_wals=true")?;
+    // Otherwise each log file takes the size of the largest memtable from its start: hundreds of MiB on an empty node.
+    options = options.get_options_from_string("allow_fallocate=false")?;
     // Only a directory that was empty gets a database: a missing CURRENT file is damage.
     options.create_if_missing(create);
     options.create_missing_column_families(create);
@@ -188,6 +190,9 @@ fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options
         keys::DATA_PREFIX_BYTES
     ))?;
     options.set_write_buffer_size(memtables.one_in(4));
+    // With more data than memory most keys are in no memtable: a filter spares the search, in 2 % of its memory.
+    options.set_memtable_prefix_bloom_ratio(0.02);
+    options.set_memtable_whole_key_filtering(true);
     // lz4 costs less than the reads it saves.
     options.set_compression_type(DBCompressionType::Lz4);
     // A file in which half of some 512 neighbouring keys are tombstones is compacted at once, level by
@@ -208,9 +213,9 @@ fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options
 fn log(cache: &Cache, memtables: MemtableShare) -> Result<Options, rocksdb::Error> {
     // Neighbours are entries of one group.
     let mut options = common(&table(Some(cache), false), Some(keys::LOG_GROUP_BYTES))?;
-    // Entries die young: with two memtables merged per flush, most are gone before they reach disk.
+    // Entries die young: with three memtables merged per flush, most are gone before they reach disk.
     options.set_write_buffer_size(memtables.one_in(8));
-    options.set_min_write_buffer_number_to_merge(2);
+    options.set_min_write_buffer_number_to_merge(3);
     // Level, not FIFO: FIFO drops files by size, whether their entries are still needed or not.
     // Not compressed: what lives for seconds is not worth the work.
     options.set_compression_type(DBCompressionType::None);

@@ -22,11 +22,11 @@ impl Database {
             return Pressure::STALLED;
         }
         let most = |name| Family::ALL.into_iter().map(|it| self.property(it, name)).max();
-        // Half of the memory is in use with no flush behind; writes are rejected at a quarter more than all of it.
+        // Five eighths of the memory may be in use with no flush behind. Writes are rejected at twice that.
         let memory = MEMTABLE_BYTES_MIN.max(self.settings().memtable_bytes as u64);
-        let waiting = self.unflushed_bytes().saturating_sub(memory / 2);
+        let waiting = self.unflushed_bytes().saturating_sub(memory / 8 * 5);
         let immutable = most("rocksdb.num-immutable-mem-table").unwrap_or(0);
-        let memtables = Pressure::of(Limit::Memtables, waiting, memory / 4 * 3).max(Pressure::of(
+        let memtables = Pressure::of(Limit::Memtables, waiting, memory / 8 * 5).max(Pressure::of(
             Limit::Memtables,
             immutable,
             MEMTABLES_MAX as u64 / 2,

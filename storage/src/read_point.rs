@@ -5,7 +5,7 @@
 //! `unsafe` code.
 
 use std::sync::atomic::Ordering;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 use bytes::Bytes;
 use kvcore::storage::{Progress, ReplicaRecord};
@@ -172,9 +172,14 @@ pub(super) fn look_options(range: KeyRange) -> ReadOptions {
     options
 }
 
-/// Makes a read fail with a timeout if it needs the disk after `deadline`. RocksDB takes the time by the wall clock.
+/// Makes a read fail with a timeout if it needs the disk after `deadline`.
+#[expect(unsafe_code, reason = "the standard library reads the wall clock by another call")]
 pub(super) fn set_deadline(options: &mut ReadOptions, deadline: Instant) {
-    let at = SystemTime::now() + deadline.saturating_duration_since(Instant::now());
-    let micros = at.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros();
-    options.set_deadline(u64::try_from(micros).unwrap_or(u64::MAX));
+    // RocksDB compares with this call. Where a preloaded library shifts time, another may give another time.
+    let mut now = libc::timeval { tv_sec: 0, tv_usec: 0 };
+    // SAFETY: the pointer is valid during the call, and the time zone may be null.
+    unsafe { libc::gettimeofday(&raw mut now, std::ptr::null_mut()) };
+    let now = i128::from(now.tv_sec) * 1_000_000 + i128::from(now.tv_usec);
+    let left = deadline.saturating_duration_since(Instant::now()).as_micros();
+    options.set_deadline(u64::try_from(now.saturating_add_unsigned(left)).unwrap_or(u64::MAX));
 }

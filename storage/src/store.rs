@@ -155,7 +155,7 @@ impl Store for StoreHandle {
         let level = level.max();
         let database = self.database.clone();
         let mut attempts = 0;
-        let written = no_room::write(database.path(), || {
+        let written = no_room::write(&database, || {
             attempts += 1;
             if let Some(level) = level {
                 self.database.raise_level(level)?;

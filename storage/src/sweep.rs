@@ -16,11 +16,10 @@ use super::snapshot;
 /// What is left of a deleted range and not worth a compaction of its own: it goes with the next
 /// ordinary one.
 const LEFTOVER_BYTES_MAX: u64 = 1 << 20;
+/// Deleted ranges are compacted as one if no more than this lies between them: the size of a table file.
+const GAP_BYTES_MAX: u64 = 32 << 20;
 /// How long a node that has left waits for its files to go.
 const TRASH_PATIENCE: Duration = Duration::from_secs(60);
-
-/// First and last key of a table file.
-type Span = (Vec<u8>, Vec<u8>);
 
 /// A range that was deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,22 +104,11 @@ impl Database {
 
     /// What to compact, so that no table file is rewritten twice.
     fn joined(&self, deleted: Vec<Deleted>) -> Vec<Joined> {
-        let files = self.inner.db.live_files().unwrap_or_else(|error| {
-            tracing::debug!(%error, "the table files cannot be listed");
-            Vec::new()
-        });
-        let mut joined = Vec::new();
-        for family in Family::ALL {
-            let of_family = deleted.iter().filter(|deleted| deleted.family == family);
-            // The first compaction takes all of level 0 down with it.
-            let spans: Vec<Span> = files
-                .iter()
-                .filter(|file| file.column_family_name == family.name() && file.level > 0)
-                .filter_map(|file| Some((file.start_key.clone()?, file.end_key.clone()?)))
-                .collect();
-            joined.extend(join(of_family.cloned().collect(), &spans));
-        }
-        joined
+        let of_family = |family| {
+            let ranges = deleted.iter().filter(|deleted| deleted.family == family);
+            join(ranges.cloned().collect(), |gap| self.table_bytes(family, gap))
+        };
+        Family::ALL.into_iter().flat_map(of_family).collect()
     }
 
     fn to_reclaim(&self) -> MutexGuard<'_, Vec<Deleted>> {
@@ -205,18 +193,18 @@ impl Database {
     }
 }
 
-/// Joins neighbouring ranges of a family that have part in the same file: compacted one by one, each of
-/// them would rewrite it.
-fn join(mut ranges: Vec<Deleted>, files: &[Span]) -> Vec<Joined> {
+/// Joins ranges of a family that are close to each other: compacted one by one, each would begin with a flush, and
+/// rewrite the files that they share.
+fn join(mut ranges: Vec<Deleted>, bytes_in: impl Fn(&KeyRange) -> u64) -> Vec<Joined> {
     ranges.sort_by(|one, other| one.range.from.cmp(&other.range.from));
     let mut joined: Vec<Joined> = Vec::new();
     for deleted in ranges {
         let KeyRange { from, to } = &deleted.range;
-        let shares_a_file = |before: &KeyRange| {
-            files.iter().any(|(first, last)| *first < before.to && last >= from)
+        let is_near = |before: &KeyRange| {
+            bytes_in(&KeyRange { from: before.to.clone(), to: from.clone() }) <= GAP_BYTES_MAX
         };
         match joined.last_mut() {
-            Some(before) if *from <= before.span.to || shares_a_file(&before.span) => {
+            Some(before) if *from <= before.span.to || is_near(&before.span) => {
                 before.span.to = std::mem::take(&mut before.span.to).max(to.clone());
                 before.ranges.push(deleted);
             }
@@ -245,18 +233,17 @@ mod tests {
     }
 
     #[test]
-    fn ranges_with_part_in_the_same_file_are_compacted_as_one() {
-        let files = [(vec![0], vec![25]), (vec![26], vec![49]), (vec![50], vec![99])];
-        let ranges = vec![deleted(60, 70), deleted(10, 12), deleted(30, 32), deleted(20, 22)];
-        let joined = join(ranges, &files);
-        assert_eq!(spans(&joined), [(10, 22, 2), (30, 32, 1), (60, 70, 1)]);
+    fn ranges_with_little_between_them_are_compacted_as_one() {
+        let ranges = vec![deleted(60, 70), deleted(10, 12), deleted(31, 32), deleted(20, 22)];
+        let joined = join(ranges, |gap| u64::from(gap.to[0] - gap.from[0]) * GAP_BYTES_MAX / 8);
+        assert_eq!(spans(&joined), [(10, 22, 2), (31, 32, 1), (60, 70, 1)]);
         assert_eq!(joined[0].ranges, [deleted(10, 12), deleted(20, 22)]);
     }
 
     #[test]
     fn ranges_that_touch_or_repeat_are_one_and_others_stay() {
         let ranges = vec![deleted(1, 2), deleted(2, 3), deleted(2, 3), deleted(4, 5)];
-        assert_eq!(spans(&join(ranges, &[])), [(1, 3, 3), (4, 5, 1)]);
-        assert_eq!(join(Vec::new(), &[]), []);
+        assert_eq!(spans(&join(ranges, |_| u64::MAX)), [(1, 3, 3), (4, 5, 1)]);
+        assert_eq!(join(Vec::new(), |_| 0), []);
     }
 }

@@ -23,9 +23,10 @@ use rocksdb::{AsRawPtr, Env, Options};
 
 /// Bytes freed at a time: a sync waits a millisecond or two for that.
 const PIECE_BYTES: u64 = 4 << 20;
-/// Bytes freed per second; more than compactions leave behind in the long run, or the disk would fill
-/// with what is gone.
+/// Bytes freed per second, unless so much waits that it would take longer than [`BACKLOG_TIME`].
 const BYTES_PER_SECOND: f64 = (128 << 20) as f64;
+/// After a mass deletion the space is wanted sooner than syncs are wanted fast.
+const BACKLOG_TIME: Duration = Duration::from_secs(20);
 /// How often the thread looks for files.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// The end of the names that RocksDB gives to files to be deleted (`DeleteScheduler`).
@@ -50,8 +51,10 @@ impl Trash {
             let directories = directories.clone();
             move || {
                 while pause(&stopped, LOOK_EVERY) {
-                    delete_all(&directories, |started, bytes| {
-                        let pace = Duration::from_secs(1).mul_f64(bytes as f64 / BYTES_PER_SECOND);
+                    delete_all(&directories, |started, bytes, backlog| {
+                        let rate =
+                            BYTES_PER_SECOND.max(backlog as f64 / BACKLOG_TIME.as_secs_f64());
+                        let pace = Duration::from_secs(1).mul_f64(bytes as f64 / rate);
                         pause(&stopped, pace.saturating_sub(started.elapsed()))
                     });
                 }
@@ -66,7 +69,7 @@ impl Trash {
         let give_up = Instant::now() + patience;
         let mut clean_looks = 0;
         while clean_looks < 2 && Instant::now() < give_up {
-            clean_looks = match delete_all(&self.directories, |_, _| true) {
+            clean_looks = match delete_all(&self.directories, |_, _, _| true) {
                 0 => clean_looks + 1,
                 _ => 0,
             };
@@ -91,16 +94,18 @@ fn pause(stopped: &Receiver<()>, pause: Duration) -> bool {
 }
 
 /// Deletes the files that wait for it, and returns how many there were. `go_on` is asked after each
-/// piece, with the time at which that was begun and its bytes: small files go by the hundred.
-fn delete_all(directories: &[PathBuf], mut go_on: impl FnMut(Instant, u64) -> bool) -> usize {
+/// piece, with the time at which that was begun and its bytes (small files go by the hundred), and the bytes
+/// of all files that were waiting.
+fn delete_all(directories: &[PathBuf], mut go_on: impl FnMut(Instant, u64, u64) -> bool) -> usize {
     let mut files = Vec::new();
     for directory in directories {
         if let Err(error) = list_into(&mut files, directory) {
             tracing::warn!(%error, directory = %directory.display(), "files to delete are not listed");
         }
     }
+    let backlog = files.iter().filter_map(|file| fs::metadata(file).ok()).map(|it| it.len()).sum();
     for file in &files {
-        match delete(file, &mut go_on) {
+        match delete(file, &mut |started, bytes| go_on(started, bytes, backlog)) {
             Ok(true) => {}
             Ok(false) => break,
             // Somebody was faster.
@@ -199,7 +204,7 @@ mod tests {
         let kept = file(directory.path(), "000001.sst", 10);
         let large = file(directory.path(), "000002.sst.trash", 2 * PIECE_BYTES + 1);
         let mut sizes = Vec::new();
-        let deleted = delete_all(&[directory.path().to_owned()], |_, _| {
+        let deleted = delete_all(&[directory.path().to_owned()], |_, _, _| {
             sizes.push(fs::metadata(&large).map(|found| found.len()).ok());
             true
         });
@@ -215,7 +220,7 @@ mod tests {
         let waiting = file(directory.path(), "000003.log.trash", bytes);
         let backup = directory.path().join("backup");
         fs::hard_link(&waiting, &backup).unwrap();
-        delete_all(&[directory.path().to_owned()], |_, _| true);
+        delete_all(&[directory.path().to_owned()], |_, _, _| true);
         assert!(!waiting.exists());
         assert_eq!(fs::metadata(backup).unwrap().len(), bytes);
     }
@@ -224,9 +229,9 @@ mod tests {
     fn one_that_is_told_to_stop_leaves_the_rest() {
         let directory = tempfile::tempdir().unwrap();
         let waiting = file(directory.path(), "000004.sst.trash", 3 * PIECE_BYTES);
-        delete_all(&[directory.path().to_owned()], |_, _| false);
+        delete_all(&[directory.path().to_owned()], |_, _, _| false);
         assert_eq!(fs::metadata(&waiting).unwrap().len(), 2 * PIECE_BYTES);
-        delete_all(&[directory.path().to_owned()], |_, _| true);
+        delete_all(&[directory.path().to_owned()], |_, _, _| true);
         assert!(!waiting.exists());
     }
 }

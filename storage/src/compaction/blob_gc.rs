@@ -6,7 +6,7 @@ use crate::database::Database;
 use crate::keys::{self, Family};
 
 /// Less garbage than this is left alone.
-const GARBAGE_BYTES_MIN: u64 = 16 << 20;
+const GARBAGE_BYTES_MIN: u64 = 8 << 20;
 /// Bytes of blob files in a round. Level 0 waits while a round compacts the level below it.
 const ROUND_BYTES: u64 = 512 << 20;
 
@@ -31,8 +31,8 @@ pub(super) fn is_due(
         Tolerance::Busy => 3,
         Tolerance::Tight => 10,
     };
-    let tolerated = (blobs.total + table_bytes) / one_in / if has_begun { 2 } else { 1 };
-    blobs.garbage >= tolerated.max(GARBAGE_BYTES_MIN)
+    let tolerated = ((blobs.total + table_bytes) / one_in).max(GARBAGE_BYTES_MIN);
+    blobs.garbage >= if has_begun { tolerated / 2 } else { tolerated }
 }
 
 /// How many of the oldest files fit into so many bytes; at least one.

@@ -5,6 +5,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvcore::flow::Pressure;
 use kvcore::message::DiskRoom;
 use placement::PartitionId;
 
@@ -47,6 +48,7 @@ pub struct Compactor {
     is_quiet: bool,
     /// RocksDB's number of the set of files in which blobs were measured last.
     measured: u64,
+    have_files_changed: bool,
     is_collecting: bool,
     /// Blob files up to this number are rewritten whatever garbage they are known to hold.
     rewrite_through: Option<u64>,
@@ -68,6 +70,7 @@ impl Compactor {
             written: (now, 0),
             is_quiet: false,
             measured: 0,
+            have_files_changed: true,
             is_collecting: false,
             rewrite_through: None,
             blobs_not_before: now,
@@ -92,6 +95,7 @@ impl Compactor {
         let files = self.database.property(Family::Data, "rocksdb.current-super-version-number");
         if std::mem::replace(&mut self.measured, files) != files {
             self.database.measure_blobs();
+            self.have_files_changed = true;
         }
         let (at, before) = self.written;
         if now - at >= RECONSIDER_EVERY {
@@ -99,12 +103,19 @@ impl Compactor {
             self.is_quiet =
                 (bytes - before) as f64 / (now - at).as_secs_f64() < QUIET_BYTES_PER_SECOND;
             self.written = (now, bytes);
+            if (std::mem::take(&mut self.have_files_changed)
+                || self.disk.room() != DiskRoom::Enough)
+                && let Err(error) = self.database.discard_incomplete_blob_files()
+            {
+                tracing::debug!(%error, "cannot delete incomplete blob files");
+            }
         }
     }
 
     fn run_due(&mut self, now: Instant) -> Result<(), Obstacle> {
-        // Which keys were deleted before the start is not known.
-        if !self.has_started && self.disk.check(0)? != DiskRoom::Enough {
+        // Which keys were deleted before the start is not known. On a disk that is fuller, there may be no space to
+        // rewrite data of which nothing was deleted.
+        if !self.has_started && self.disk.check(0)? == DiskRoom::Low {
             self.compact_partitions(&self.all_partitions(), |_| {})?;
         }
         self.has_started = true;
@@ -153,6 +164,9 @@ impl Compactor {
 
     fn is_worth_compacting(&mut self, deletions: &Deletions, now: Instant) -> bool {
         let database = &self.database;
+        if database.pressure().if_felt() != Pressure::default() {
+            return false;
+        }
         let tables = database.all_table_bytes(Family::Data);
         let stored = tables + database.blob_bytes().live() + database.memtable_bytes(Family::Data);
         if stored < STORE_BYTES_MIN && deletions.count < TOMBSTONES_MIN {
@@ -249,14 +263,16 @@ impl Compactor {
     fn blob_round(&self, through: u64, bytes_max: u64) -> Result<u64, Obstacle> {
         /// An iterator keeps the files that it may read; most end far sooner.
         const READERS_END: Duration = Duration::from_secs(60);
-        const POLL: Duration = Duration::from_millis(50);
+        const POLL: Duration = Duration::from_millis(100);
         self.check_obstacles()?;
+        self.database.discard_incomplete_blob_files()?;
         let oldest = self.database.blob_files()?.into_iter().next();
         let available = self.disk.space()?.available;
         let bytes = blob_gc::round(&self.database, through, bytes_max, available)?;
         let began = Instant::now();
         while bytes > 0 && oldest.as_ref().is_some_and(|file| file.path.exists()) {
             self.check_obstacles()?;
+            self.database.discard_incomplete_blob_files()?;
             if began.elapsed() > READERS_END {
                 return Err(Obstacle::InUse);
             }

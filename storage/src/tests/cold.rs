@@ -1,0 +1,140 @@
+//! More data than the cache holds: what reads cost, counted in blocks and bytes.
+
+use std::time::Instant;
+
+use kvcore::Generation;
+use kvcore::flow::Limit;
+use kvcore::partition::Need;
+use kvcore::storage::{ReadError, Store, WriteOp};
+use rocksdb::perf::PerfMetric;
+
+use super::support::*;
+use crate::keys::Family;
+use crate::{Database, PageRequest, StorageSettings, StoreHandle};
+
+fn key(number: u32) -> Vec<u8> {
+    format!("key{number:010}").into_bytes()
+}
+
+fn with_settings(settings: StorageSettings) -> Fixture {
+    let directory = tempfile::tempdir().unwrap();
+    let (database, ..) = Database::open(directory.path(), settings).unwrap();
+    Fixture { store: StoreHandle::new(database.clone()), database, directory }
+}
+
+fn with_small_cache() -> Fixture {
+    with_settings(StorageSettings { block_cache_bytes: 64 << 10, open_files_max: 20, ..settings() })
+}
+
+#[test]
+fn a_get_reads_a_few_small_blocks_although_the_filters_do_not_fit_into_the_cache() {
+    const KEYS: u32 = 100_000;
+    let mut fixture = with_small_cache();
+    fixture.write((0..KEYS).map(|number| put(1, &key(number), record(1, b"value"))).collect());
+    fixture.flush();
+    let bytes = counted(PerfMetric::BlockReadByte, || {
+        for number in (0..100).map(|it| it * 7919 % KEYS) {
+            assert!(
+                fixture.database.get(PARTITION, Generation(1), &key(number)).unwrap().is_some()
+            );
+        }
+    });
+    assert!(bytes / 100 < 16 << 10, "{} bytes for each get", bytes / 100);
+}
+
+#[test]
+fn the_core_reads_no_file_and_is_never_told_that_a_cold_key_is_absent() {
+    // More table and blob files than may be open.
+    const GENERATIONS: u64 = 30;
+    let mut fixture = with_small_cache();
+    fixture.write(vec![WriteOp::View { state: view(1) }]);
+    fixture.database.follow_level();
+    let value = |number: u32| {
+        record(1, &varied_bytes(1, if number.is_multiple_of(50) { 5000 } else { 300 }))
+    };
+    for generation in 0..GENERATIONS {
+        fixture.write((0..200).map(|it| put(generation, &key(it), value(it))).collect());
+        fixture.flush();
+    }
+    assert!(fixture.database.has_blobs());
+    let (mut hits, mut misses) = (0, 0);
+    for step in 0..3000_u32 {
+        let (generation, number) =
+            (Generation(u64::from(step / 20) % GENERATIONS), step * 25 % 225);
+        let stored = (number < 200).then(|| value(number));
+        let mut read = None;
+        let blocks = counted(PerfMetric::BlockReadCount, || {
+            read = Some(fixture.store.row(PARTITION, generation, &key(number), Need::Whole));
+        });
+        assert_eq!(blocks, 0);
+        match read.unwrap() {
+            Ok(row) => hits += u32::from(row == stored),
+            Err(ReadError::NotInMemory) => misses += 1,
+            Err(ReadError::Unreadable(error)) => panic!("{error}"),
+        }
+        if step % 3 == 0 {
+            assert_eq!(fixture.database.get(PARTITION, generation, &key(number)).unwrap(), stored);
+        }
+    }
+    assert!(hits + misses == 3000 && hits > 100 && misses > 100, "{hits} hits, {misses} misses");
+}
+
+#[test]
+fn iterators_walk_over_no_tombstones_beyond_their_range() {
+    let mut fixture = Fixture::new();
+    let system = Generation(1).system().get();
+    fixture.put(1, b"a", record(1, b"v"));
+    for (generation, prefix) in [(1, &b"b"[..]), (2, b""), (system, b"\x02"), (system + 1, b"")] {
+        let keys = (0..100).map(|number| [prefix, &key(number)].concat());
+        fixture.write(keys.map(|key| delete(generation, &key)).collect());
+    }
+    let (database, point) = (&fixture.database, fixture.database.read_point());
+    let skipped = |work: &dyn Fn()| counted(PerfMetric::InternalDeleteSkippedCount, work);
+    let page =
+        |prefix| point.page(PARTITION, Generation(1), page_of(prefix)).unwrap().records.len();
+    assert_eq!(skipped(&|| assert_eq!(page(b"a"), 1)), 0);
+    assert_eq!(skipped(&|| assert_eq!(page(b""), 1)), 100);
+    let events = || point.events(PARTITION, Generation(1), kvcore::Version(0), 10).unwrap();
+    assert_eq!(skipped(&|| assert_eq!(events(), [])), 0);
+    let expired = || database.expired(PARTITION, Generation(1), (0, 5), 10).unwrap();
+    assert_eq!(skipped(&|| assert_eq!(expired(), (Vec::new(), u64::MAX))), 0);
+}
+
+#[test]
+fn a_page_that_needs_the_disk_after_its_deadline_times_out_and_that_is_no_damage() {
+    let mut fixture = with_small_cache();
+    fixture.write((0..5000).map(|it| put(1, &key(it), record(1, &varied_bytes(1, 100)))).collect());
+    fixture.flush();
+    let late = PageRequest { deadline: Instant::now(), ..page_of(b"") };
+    let error = fixture.database.read_point().page(PARTITION, Generation(1), late).unwrap_err();
+    assert!(error.is_timeout(), "{error:?}");
+    assert_eq!(fixture.database.damaged_files(), [""; 0]);
+}
+
+#[test]
+fn pressure_rises_with_the_files_in_level_0_and_reaches_the_limit_before_a_stall() {
+    let mut fixture = Fixture::new();
+    let database = fixture.database.clone();
+    let paused = [("disable_auto_compactions", "true")];
+    database.inner.db.set_options_cf(database.family(Family::Data), &paused).unwrap();
+    assert_eq!(database.pressure().if_felt().per_mille, 0);
+    for files in 1..=40 {
+        fixture.put(1, b"k", record(1, b"v"));
+        database.flush(&[Family::Data]);
+        let pressure = database.pressure();
+        assert_eq!((pressure.limit, pressure.per_mille), (Limit::Level0, files * 25));
+    }
+}
+
+#[test]
+fn pressure_rises_with_the_memtables_while_flushes_are_behind() {
+    let mut fixture =
+        with_settings(StorageSettings { compaction_bytes_per_second: 64 << 20, ..settings() });
+    let (value, mut number) = (record(1, &varied_bytes(1, 1 << 20)), 0_u32);
+    while fixture.database.pressure().per_mille < 1000 {
+        assert!(number < 2000, "{:?}", fixture.database.pressure());
+        fixture.put(1, &key(number), value.clone());
+        number += 1;
+    }
+    assert_eq!(fixture.database.pressure().limit, Limit::Memtables);
+}

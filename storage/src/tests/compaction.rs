@@ -1,0 +1,236 @@
+//! Space and speed after deletions, with and without blob files.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvcore::storage::WriteOp;
+use kvcore::{Generation, Level};
+use placement::PartitionId;
+use rocksdb::perf::PerfMetric;
+
+use super::space::wait_until_small;
+use super::support::*;
+use crate::{Compactor, DiskGuard};
+
+const MIB: u64 = 1 << 20;
+/// Large values in a store, each of 64 KiB: 40 MiB.
+const LARGE: u32 = 640;
+
+/// A store whose compactor is run by hand, on a clock of its own.
+struct Tended {
+    fixture: Fixture,
+    compactor: Compactor,
+    ahead: Duration,
+}
+
+impl Tended {
+    fn at(level: Level) -> Self {
+        let fixture = Fixture::with_replica(1);
+        let mut tended = Self::of(fixture);
+        tended.raise(level);
+        tended
+    }
+
+    fn of(fixture: Fixture) -> Self {
+        let disk = Arc::new(DiskGuard::new(fixture.directory.path(), 0));
+        let compactor = Compactor::new(fixture.database.clone(), disk);
+        Self { fixture, compactor, ahead: Duration::ZERO }
+    }
+
+    fn raise(&mut self, level: Level) {
+        let mut state = view(1);
+        Arc::make_mut(&mut state).level = level;
+        self.fixture.write(vec![WriteOp::View { state }]);
+        self.idle();
+    }
+
+    /// Lets the compactor see half a minute without writes. Returns the damage that it reports.
+    fn idle(&mut self) -> Vec<(PartitionId, String)> {
+        let step = |_| {
+            self.ahead += Duration::from_secs(6);
+            self.compactor.step(Instant::now() + self.ahead)
+        };
+        (0..5).flat_map(step).collect()
+    }
+
+    /// Writes the large values, in turn to each of the generations.
+    fn fill(&mut self, generations: &[u64]) {
+        for (number, generation) in (0..LARGE).zip(generations.iter().cycle()) {
+            self.fixture.put(*generation, &number.to_be_bytes(), large(number));
+        }
+        self.fixture.flush();
+    }
+
+    fn delete(&mut self, numbers: impl Iterator<Item = u32>) {
+        self.fixture.write(numbers.map(|number| delete(1, &number.to_be_bytes())).collect());
+    }
+
+    fn shrinks_to(&self, mib: u64) {
+        wait_until_small(self.fixture.directory.path(), mib * MIB);
+    }
+
+    fn has(&self, generation: u64, number: u32) -> bool {
+        let read =
+            self.fixture.database.get(PARTITION, Generation(generation), &number.to_be_bytes());
+        read.unwrap() == Some(large(number))
+    }
+
+    fn blob_files(&self) -> Vec<std::path::PathBuf> {
+        files(self.fixture.directory.path(), "blob")
+    }
+}
+
+fn large(number: u32) -> bytes::Bytes {
+    record(1, &varied_bytes(2 * u64::from(number), 64 << 10))
+}
+
+#[test]
+fn large_values_go_to_blob_files_from_level_7_on_and_count_as_data() {
+    let mut store = Tended::at(Level::SIXTH);
+    store.fill(&[1]);
+    assert!(store.blob_files().is_empty());
+    store.raise(Level::SEVENTH);
+    store.fill(&[1]);
+    let written = store.blob_files().len();
+    assert!(written > 0);
+
+    let Tended { fixture, compactor, .. } = store;
+    drop(compactor);
+    let mut store = Tended::of(fixture.reopen().0);
+    store.fixture.put(1, b"after a restart", large(0));
+    store.fixture.flush();
+    assert!(store.blob_files().len() > written);
+    store.fixture.database.start_compaction();
+    store.idle();
+    assert_eq!(store.fixture.database.bytes_on_disk(PARTITION, Generation(1)) / MIB, 40);
+    assert!((0..LARGE).all(|number| store.has(1, number)));
+}
+
+#[test]
+fn an_idle_node_gives_back_the_space_of_a_few_large_values_among_many_small_ones() {
+    for level in [Level::SIXTH, Level::SEVENTH] {
+        let mut store = Tended::at(level);
+        let small =
+            (0..20_000_u32).map(|it| put(1, &(u64::from(it) << 27).to_be_bytes(), record(1, b"v")));
+        store.fixture.write(small.collect());
+        store.fill(&[1]);
+        // Each blob file keeps a live value.
+        store.delete((0..LARGE).filter(|number| number % 16 != 0));
+        assert!(disk_bytes(store.fixture.directory.path()) > 40 * MIB);
+        store.idle();
+        store.shrinks_to(5);
+        assert!((0..LARGE).all(|number| store.has(1, number) == (number % 16 == 0)));
+    }
+}
+
+#[test]
+fn a_listing_walks_over_no_tombstones_once_the_deletions_have_ended() {
+    let mut store = Tended::at(Level::NEWEST);
+    let keys = (0..5000_u32).map(|it| put(1, &it.to_be_bytes(), record(1, b"v")));
+    store.fixture.write(keys.collect());
+    store.delete(0..5000);
+    let database = store.fixture.database.clone();
+    let skipped = || {
+        counted(PerfMetric::InternalDeleteSkippedCount, || {
+            let page = database.read_point().page(PARTITION, Generation(1), page_of(b""));
+            assert_eq!(page.unwrap().records, []);
+        })
+    };
+    assert_eq!(skipped(), 5000);
+    store.idle();
+    assert_eq!(skipped(), 0);
+}
+
+#[test]
+fn a_replica_that_has_moved_away_leaves_nothing_in_the_blob_files_that_it_shared() {
+    for has_damage in [false, true] {
+        let mut store = Tended::at(Level::NEWEST);
+        store.fill(&[1, 2]);
+        let database = store.fixture.database.clone();
+        database.compact(crate::keys::Family::Data, &crate::keys::everything(), None);
+        if has_damage {
+            // Its table files then go unread, and RocksDB never learns which blobs they referred to.
+            database.note_damage("block checksum mismatch in /db/999999.sst offset 1");
+        }
+        sweep(&database, PARTITION, Generation(2)).unwrap();
+        assert_eq!(database.damaged_files(), [""; 0]);
+        store.idle();
+        store.shrinks_to(22);
+        assert!((0..LARGE).step_by(2).all(|number| store.has(1, number)));
+    }
+}
+
+#[test]
+fn garbage_collection_reports_a_damaged_blob_and_continues_when_the_replica_is_replaced() {
+    let mut store = Tended::at(Level::NEWEST);
+    store.fill(&[1]);
+    let file = File::options().write(true).open(&store.blob_files()[0]).unwrap();
+    // Within the first value.
+    file.write_all_at(b"rot", 1000).unwrap();
+    store.delete((0..LARGE).filter(|number| number % 16 != 0));
+    let reported = store.idle();
+    assert_eq!(reported.first().map(|(partition, _)| *partition), Some(PARTITION));
+    assert!(reported[0].1.contains("Corruption"), "{reported:?}");
+
+    // The store still takes writes.
+    store.fixture.put(2, &0_u32.to_be_bytes(), large(0));
+    store.fixture.write(vec![WriteOp::Replica { group: group(), record: replica_record(2) }]);
+    sweep(&store.fixture.database, PARTITION, Generation(1)).unwrap();
+    assert_eq!(store.idle(), []);
+    store.shrinks_to(2);
+    assert!(store.has(2, 0));
+}
+
+#[test]
+fn damage_to_a_deleted_value_does_not_hold_up_garbage_collection() {
+    let mut store = Tended::at(Level::NEWEST);
+    store.fill(&[1]);
+    File::options()
+        .write(true)
+        .open(&store.blob_files()[0])
+        .unwrap()
+        .write_all_at(b"rot", 1000)
+        .unwrap();
+    store.delete((0..LARGE).filter(|number| number % 16 != 1));
+    assert_eq!(store.idle(), []);
+    store.shrinks_to(5);
+}
+
+#[test]
+fn a_requested_compaction_reports_its_progress_and_the_space_that_it_freed() {
+    let mut store = Tended::at(Level::NEWEST);
+    let database = store.fixture.database.clone();
+    store.fill(&[1]);
+    store.fill(&[1]);
+    database.start_compaction();
+    assert!(database.compaction_progress().running);
+    store.idle();
+    let done = database.compaction_progress();
+    assert_eq!((done.running, &done.error, done.bytes_done), (false, &None, done.bytes_total));
+    assert!(done.bytes_total > 40 * MIB && done.disk_bytes_before > 40 * MIB, "{done:?}");
+    assert_eq!(done.disk_bytes_after / MIB, 40);
+
+    database.note_damage("block checksum mismatch in /db/999999.sst offset 1");
+    database.start_compaction();
+    store.idle();
+    assert!(database.compaction_progress().error.is_some_and(|it| it.contains("damaged")));
+}
+
+#[test]
+fn a_truncated_blob_file_goes_once_nothing_refers_to_it_and_not_before() {
+    let mut store = Tended::at(Level::NEWEST);
+    store.fill(&[1]);
+    let truncated = store.blob_files()[0].clone();
+    File::options().write(true).open(&truncated).unwrap().set_len(4 * MIB).unwrap();
+    // What a flush leaves when the disk is full.
+    let abandoned = truncated.with_file_name("000001.blob");
+    std::fs::write(&abandoned, [0; 1000]).unwrap();
+    store.idle();
+    assert!(truncated.exists() && !abandoned.exists());
+    store.fixture.write(vec![WriteOp::Replica { group: group(), record: replica_record(2) }]);
+    sweep(&store.fixture.database, PARTITION, Generation(1)).unwrap();
+    store.idle();
+    store.shrinks_to(2);
+}
