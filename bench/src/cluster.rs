@@ -281,6 +281,21 @@ impl Cluster {
         report.map_err(|failure| anyhow!("{}: {}", self.system.name(), failure.message))
     }
 
+    /// Reads all of the cluster's files, so that they are in the page cache.
+    pub fn fill_page_cache(&self) -> Result<()> {
+        let mut directories = vec![self.folder.path().to_owned()];
+        while let Some(directory) = directories.pop() {
+            for path in fs::read_dir(directory)?.flatten().map(|entry| entry.path()) {
+                if path.is_dir() {
+                    directories.push(path);
+                } else if let Ok(mut file) = fs::File::open(path) {
+                    std::io::copy(&mut file, &mut std::io::sink())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// What the servers have used so far.
     pub fn usage(&self) -> Usage {
         Usage::of(self.processes.servers.iter().copied())

@@ -68,6 +68,8 @@ fn grow(run: &mut Run, mut cluster: Cluster, arguments: &[&str]) -> Result<(f64,
 
 fn measure(run: &mut Run, cluster: &Cluster, load: &Load) -> Result<Cost> {
     let intensity = run.session.intensity(load.clients);
+    // Otherwise only the larger size would pay for reads from the device.
+    cluster.fill_page_cache()?;
     // The first load warms the cache and opens the files.
     cluster.load(load, 1, Schedule::Closed(run.sizes.load / 4), &intensity)?;
     let before = cluster.usage();

@@ -60,27 +60,32 @@ pub fn run(run: &mut Run) -> Result<()> {
 
     let expiring = load.keys..load.keys + EXPIRING_KEYS;
     let mut setup = Setup { cluster, shim, load, written: 0 };
-    let plain = measure(run, &mut setup, Write::Put)?;
-    run.note("plain puts", describe(&plain));
-    let mut samples = Vec::new();
-    // Both of the last two leave expiring rows behind, which would make every later put read its key.
-    for (name, write, adds_ttls) in [
-        ("puts with If-Match", Write::IfMatch, false),
-        ("incr", Write::Increment, false),
-        ("puts beside expiring keys", Write::Put, true),
-        ("puts with Idempotency-Key", Write::Idempotent, false),
+    // Plain puts are measured before and after the others, since the machine's speed drifts.
+    let mut plain = vec![measure(run, &mut setup, Write::Put)?];
+    let mut others = Vec::new();
+    for (name, write) in [
+        ("puts with If-Match", Write::IfMatch),
+        ("incr", Write::Increment),
+        ("puts with Idempotency-Key", Write::Idempotent),
     ] {
-        if adds_ttls {
-            run.bulk(&setup.cluster, &plan, expiring.clone(), Action::PutFor(TTL))?;
-        }
-        let sample = measure(run, &mut setup, write)?;
-        ensure!(write != Write::IfMatch || sample.calls.reads > 0, "the shim saw no disk reads");
-        let share = sample.per_second / plain.per_second;
-        let value = format!("{:.0} % of plain puts; {}", share * 100.0, describe(&sample));
-        run.judge(name, value, &format!(">= {} %", SHARE_MIN * 100.0), share >= SHARE_MIN);
-        samples.push(sample);
+        others.push((name, measure(run, &mut setup, write)?));
     }
-    samples.push(plain);
+    ensure!(others[0].1.calls.reads > 0, "the shim saw no disk reads");
+    plain.push(measure(run, &mut setup, Write::Put)?);
+    // Last, because every later put has to read its key.
+    run.bulk(&setup.cluster, &plan, expiring, Action::PutFor(TTL))?;
+    others.push(("puts beside expiring keys", measure(run, &mut setup, Write::Put)?));
+
+    for (when, sample) in ["before", "after"].iter().zip(&plain) {
+        run.note(&format!("plain puts, {when}"), describe(sample));
+    }
+    let plain_per_second = plain[0].per_second.midpoint(plain[1].per_second);
+    for (name, sample) in &others {
+        let share = sample.per_second / plain_per_second;
+        let value = format!("{:.0} % of plain puts; {}", share * 100.0, describe(sample));
+        run.judge(name, value, &format!(">= {} %", SHARE_MIN * 100.0), share >= SHARE_MIN);
+    }
+    let samples: Vec<Sample> = others.into_iter().map(|(_, it)| it).chain(plain).collect();
 
     let sum = |count: fn(&Sample) -> u64| samples.iter().map(count).sum::<u64>();
     for (name, count) in [
