@@ -198,6 +198,15 @@ groups:
           summary: "The disk of {{ $labels.instance }} takes up to {{ $value | humanizeDuration }} for a sync."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvdiskslow
 
+      # Writes slow from 0.6 on. The pressure drops whenever a compaction ends, so the highest of five minutes counts.
+      - alert: RingkvWritesThrottled
+        expr: max_over_time(ringkv_write_pressure_ratio[5m]) >= 0.6
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot keep up with writes (limit: {{ $labels.limit }})."
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvwritesthrottled
+
       # More often than anybody restarts a node on purpose; no further wait, since an hour is looked at.
       - alert: RingkvNodeRestarts
         expr: changes(process_start_time_seconds[1h]) > 3 and on (cluster, job, instance) ringkv_build_info

@@ -245,3 +245,15 @@ tests:
           - { labels: '{alertname="RingkvDiskSlow", instance="n1", severity="warning"}', value: 1 }
           - { labels: '{alertname="RingkvNodeNotScraped", severity="warning"}', value: 1 }
           - { labels: '{alertname="RingkvNodeRestarts", instance="n1", severity="warning"}', value: 1 }
+
+  - name: write pressure that lasts, and a burst that passes
+    interval: 1m
+    input_series:
+      - series: 'ringkv_write_pressure_ratio{job="ringkv", instance="lasting", limit="level0_files"}'
+        values: '0.9 0.9 0 0.9 0.9 0 0.9 0.9 0 0.9 0.9 0 0.9'
+      - { series: 'ringkv_write_pressure_ratio{job="ringkv", instance="burst", limit="memtables"}', values: '1 1 1 0x10' }
+    promql_expr_test:
+      - expr: count by (instance, limit) (ALERTS{alertname="RingkvWritesThrottled", alertstate="firing"})
+        eval_time: 11m
+        exp_samples:
+          - { labels: '{instance="lasting", limit="level0_files"}', value: 1 }
