@@ -28,6 +28,7 @@ mod garbage;
 mod hanging;
 mod hot_keys;
 mod kill_matrix;
+mod larger_than_memory;
 mod leader_killed;
 mod leaving;
 mod linearizable;

@@ -1,5 +1,6 @@
 mod durable;
 mod expiry;
+mod flow;
 mod harness;
 mod prefetch;
 mod reads;

@@ -363,7 +363,12 @@ fn a_hole_between_two_log_files_refuses_to_open_once_they_were_synced() {
     let elsewhere = kvcore::GroupId::from_raw(999);
     // The first memtable of `log` that fills is kept for a second one: a new log file begins, and
     // nothing syncs the old one.
+    let mut written = 0;
     for number in 0..36_u32 {
+        if files(fixture.directory.path(), "log").len() > 1 {
+            break;
+        }
+        written += 1;
         let entries = vec![entry(u64::from(number), 1, &varied_bytes(1, 1 << 20))];
         fixture.write(vec![
             WriteOp::Append { group: elsewhere, entries },
@@ -379,7 +384,7 @@ fn a_hole_between_two_log_files_refuses_to_open_once_they_were_synced() {
         fs::write(&log, &bytes[..bytes.len() - 20]).unwrap();
         copy
     };
-    assert!((10..36).contains(&records_in(shortened().path())));
+    assert!((2..written).contains(&records_in(shortened().path())));
     fixture.database.sync_and_mark();
     assert!(matches!(
         try_open(shortened().path()),

@@ -1,5 +1,8 @@
 //! Tests of the store on real RocksDB, in temporary directories.
 
+mod census;
+mod cold;
+mod compaction;
 mod copies;
 mod damage;
 mod identity;

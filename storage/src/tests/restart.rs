@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kvcore::cluster::{ClusterCommand, SettingsChange, ViewChange};
 use kvcore::partition::{Need, RecordHead};
-use kvcore::storage::{Store, WriteOp};
+use kvcore::storage::WriteOp;
 use kvcore::{Generation, LogIndex, LogPosition, ReplicaId, Revision, Term, Version, codec};
 
 use super::support::*;

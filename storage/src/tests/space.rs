@@ -1,6 +1,5 @@
 //! Space that is given back: measured as an operator would, on the file system.
 
-use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -15,23 +14,7 @@ const MEBIBYTE: u64 = 1 << 20;
 /// What a store without data may take: the write-ahead log and files of RocksDB's own.
 const EMPTY_MAX: u64 = 4 * MEBIBYTE;
 
-/// Bytes of the files below a directory but for the write-ahead log, which is bounded otherwise.
-fn disk_bytes(directory: &Path) -> u64 {
-    let mut sum = 0;
-    for entry in fs::read_dir(directory).unwrap() {
-        let entry = entry.unwrap();
-        match entry.metadata() {
-            Ok(found) if found.is_dir() => sum += disk_bytes(&entry.path()),
-            Ok(_) if entry.path().extension().is_some_and(|it| it == "log") => {}
-            Ok(found) => sum += found.len(),
-            // RocksDB deleted it meanwhile.
-            Err(_) => {}
-        }
-    }
-    sum
-}
-
-fn wait_until_small(directory: &Path, bytes_max: u64) {
+pub fn wait_until_small(directory: &Path, bytes_max: u64) {
     let give_up = Instant::now() + PATIENCE;
     loop {
         let bytes = disk_bytes(directory);

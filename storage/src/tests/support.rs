@@ -18,6 +18,7 @@ use placement::{
     NodeId, NodeName, PartitionBits, PartitionId, ReplicationFactor, TokenPolicy, Weight, Zone,
 };
 use raft::eraftpb::Entry;
+use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use tempfile::TempDir;
 
 use crate::{
@@ -289,4 +290,34 @@ pub fn page_of(prefix: &[u8]) -> PageRequest<'_> {
         record_bytes_max: usize::MAX,
         deadline: Instant::now() + Duration::from_secs(60),
     }
+}
+
+pub fn delete(generation: u64, key: &[u8]) -> WriteOp {
+    let (generation, key) = (Generation(generation), Bytes::copy_from_slice(key));
+    WriteOp::DeleteRecord { partition: PARTITION, generation, key }
+}
+
+/// By how much a counter of RocksDB's grows while this thread does some work.
+pub fn counted(metric: PerfMetric, work: impl FnOnce()) -> u64 {
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let mut context = PerfContext::default();
+    context.reset();
+    work();
+    context.metric(metric)
+}
+
+/// Bytes of the files below a directory but for the write-ahead log, which is bounded otherwise.
+pub fn disk_bytes(directory: &Path) -> u64 {
+    let mut sum = 0;
+    for entry in fs::read_dir(directory).unwrap() {
+        let entry = entry.unwrap();
+        match entry.metadata() {
+            Ok(found) if found.is_dir() => sum += disk_bytes(&entry.path()),
+            Ok(_) if entry.path().extension().is_some_and(|it| it == "log") => {}
+            Ok(found) => sum += found.len(),
+            // RocksDB deleted it meanwhile.
+            Err(_) => {}
+        }
+    }
+    sum
 }
