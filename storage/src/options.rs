@@ -64,6 +64,9 @@ pub(super) const BASE_LEVEL_BYTES: u64 = 8 * FILE_BYTES;
 /// Records of at least this size go to blob files, which ordinary compactions do not rewrite.
 const BLOB_BYTES_MIN: u64 = 4 << 10;
 
+/// A read of the log sorts the range deletions in its memtable if there is a new one, and each truncation adds one.
+const LOG_MEMTABLE_BYTES_MAX: usize = 128 << 20;
+
 /// The limits at which RocksDB stalls writes. A stalled write stalls every group of the node, heartbeats
 /// included, so they are twice those of flow control.
 pub(super) const LEVEL0_SLOWDOWN: i32 = 80;
@@ -213,9 +216,10 @@ fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options
 fn log(cache: &Cache, memtables: MemtableShare) -> Result<Options, rocksdb::Error> {
     // Neighbours are entries of one group.
     let mut options = common(&table(Some(cache), false), Some(keys::LOG_GROUP_BYTES))?;
-    // Entries die young: with three memtables merged per flush, most are gone before they reach disk.
-    options.set_write_buffer_size(memtables.one_in(8));
-    options.set_min_write_buffer_number_to_merge(3);
+    // Entries die young: in a large memtable, most are gone before they reach disk. It has to be a single one. With
+    // `min_write_buffer_number_to_merge` above 1, RocksDB drops a flush that is requested while another is starting,
+    // and whoever requested it waits until more memtables are full.
+    options.set_write_buffer_size((3 * memtables.one_in(8)).min(LOG_MEMTABLE_BYTES_MAX));
     // Level, not FIFO: FIFO drops files by size, whether their entries are still needed or not.
     // Not compressed: what lives for seconds is not worth the work.
     options.set_compression_type(DBCompressionType::None);

@@ -8,6 +8,7 @@ use kvcore::storage::WriteOp;
 
 use super::support::*;
 use crate::Database;
+use crate::keys::Family;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 const MEBIBYTE: u64 = 1 << 20;
@@ -115,6 +116,28 @@ fn what_lies_between_swept_generations_stays_also_when_space_is_given_back_later
         assert!(stays.is_some(), "time to give space back: {has_time}");
     }
     wait_until_small(fixture.directory.path(), EMPTY_MAX);
+}
+
+#[test]
+fn a_flush_ends_that_is_requested_while_another_is_starting() {
+    let (done, ended) = std::sync::mpsc::channel();
+    // Not joined, since it may never end.
+    std::thread::spawn(move || {
+        let mut fixture = Fixture::with_replica(1);
+        let (mut indexes, value) = (11.., varied_bytes(1, 64 << 10));
+        for _ in 0..5 {
+            let mut is_flushing = false;
+            while !is_flushing {
+                is_flushing =
+                    fixture.database.property(Family::Log, "rocksdb.num-running-flushes") > 0;
+                fixture.write(vec![append(vec![entry(indexes.next().unwrap(), 1, &value)])]);
+            }
+            fixture.database.flush(&[Family::Log]);
+        }
+        drop(fixture);
+        done.send(()).unwrap();
+    });
+    assert_eq!(ended.recv_timeout(PATIENCE), Ok(()));
 }
 
 #[test]
