@@ -1,12 +1,46 @@
-//! Tuning of the C allocator, which RocksDB uses. Rust code allocates with mimalloc.
+//! Keeps the allocators from holding much more memory than is in use. RocksDB allocates with the C library, Rust code
+//! with mimalloc.
 
-/// Limits glibc to one arena for every four CPUs, unless `MALLOC_ARENA_MAX` is set. Call it before threads start.
+/// Tunes both allocators. Call it before threads start.
+pub(crate) fn tune() {
+    #[cfg(target_os = "linux")]
+    disable_huge_pages();
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    limit_arenas();
+}
+
+/// Returns the free memory of the C allocator to the system. It may block allocations for some milliseconds.
+#[cfg_attr(
+    all(target_os = "linux", target_env = "gnu"),
+    expect(unsafe_code, reason = "no safe wrapper exists for malloc_trim")
+)]
+pub(crate) fn trim() {
+    // SAFETY: the call takes an integer, and is safe on any thread.
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    unsafe {
+        libc::malloc_trim(0);
+    }
+}
+
+/// Disables transparent huge pages for this process.
+///
+/// mimalloc requests them, and then one live allocation keeps 2 MiB resident. With values of mixed sizes, that nearly
+/// triples its heap.
+#[cfg(target_os = "linux")]
+#[expect(unsafe_code, reason = "no safe wrapper of prctl is in use")]
+fn disable_huge_pages() {
+    let (on, unused): (libc::c_ulong, libc::c_ulong) = (1, 0);
+    // SAFETY: the call takes only integers. If it fails, nothing has changed.
+    unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, on, unused, unused, unused) };
+}
+
+/// Limits glibc to one arena for every four CPUs, unless `MALLOC_ARENA_MAX` is set.
 ///
 /// By default threads have separate arenas, and memory that is freed in one cannot be reused in another. Reads, listings
 /// and prefetches fill the block cache from different threads, so the process would grow to several times the cache.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[expect(unsafe_code, reason = "no safe wrapper exists for mallopt")]
-pub(crate) fn limit_arenas() {
+fn limit_arenas() {
     if std::env::var_os("MALLOC_ARENA_MAX").is_none() {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let arenas = i32::try_from(cpus.div_ceil(4)).unwrap_or(1);
@@ -14,7 +48,3 @@ pub(crate) fn limit_arenas() {
         unsafe { libc::mallopt(libc::M_ARENA_MAX, arenas) };
     }
 }
-
-/// Only glibc has these arenas.
-#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
-pub(crate) fn limit_arenas() {}

@@ -193,6 +193,8 @@ impl Node {
         let (data_dir, storage) = (config.data_dir.clone(), config.storage.clone());
         let open = move || Database::open(&data_dir, storage);
         let (database, boot, identity) = tokio::task::spawn_blocking(open).await??;
+        // Replaying the write-ahead log has filled memtables, which are flushed now.
+        crate::allocator::trim();
 
         let registration = Registration {
             id: identity.node,

@@ -90,7 +90,7 @@ pub struct TestHooks {
 /// Runs the program with what tests ask for, and ends the process.
 pub fn run_with(arguments: Vec<OsString>, hooks: TestHooks) -> ! {
     end_the_process_on_panic();
-    allocator::limit_arenas();
+    allocator::tune();
     let code = match invoke(arguments, hooks) {
         Ok(()) => 0,
         Err(failure) => {
