@@ -232,6 +232,7 @@ impl Node {
             hot_keys: HotKeys::default(),
             limiter: limiter.clone(),
             faults: config.faults,
+            disk_reads: Default::default(),
             listings: Listings::new().map_err(StartError::Thread)?,
             closing: Arc::default(),
         };

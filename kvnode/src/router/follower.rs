@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvcore::{Event, GroupId, Level, LogIndex};
+use kvcore::{GroupId, Level, LogIndex};
 use placement::{NodeId, PartitionId};
 use storage::CacheAnswer;
 use tokio::time::{sleep, timeout_at};
@@ -114,10 +114,7 @@ impl LocalStore {
     /// came. None if the lease does not hold.
     pub fn read_index_under_lease(&self, partition: PartitionId) -> Option<LogIndex> {
         let gate = self.replica(partition)?.gate;
-        let ticket = gate.arrive(clock::now(), self.renew_within)?;
-        if ticket.renew {
-            self.core.hint(Event::RenewLease { partition });
-        }
+        let ticket = self.arrive(&gate, partition)?;
         let index = gate.applied();
         gate.still_held(&ticket, clock::now()).then_some(index)
     }

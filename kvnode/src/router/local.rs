@@ -16,7 +16,7 @@ use kvcore::read_gate::{ReadGate, ReadTicket};
 use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Reply, Time};
 use metrics::{Counter, counter};
 use placement::{NodeId, PartitionId};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout_at;
 
 use super::request::Written;
@@ -34,6 +34,9 @@ use storage::{CacheAnswer, Database, StorageError, chain};
 
 /// A read whose data changed its place under it is begun again this often.
 const READ_RETRIES_MAX: usize = 8;
+
+/// Gets that read from the disk at a time. Each takes a thread, and each thread keeps memory of its own.
+const DISK_READS_MAX: usize = 64;
 
 /// Executes requests on this node. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -55,8 +58,19 @@ pub(crate) struct LocalStore {
     /// Deliberate faults, for tests.
     pub faults: Faults,
     pub listings: Listings,
+    pub disk_reads: DiskReads,
     /// The node is about to stop and executes nothing any more.
     pub closing: Arc<AtomicBool>,
+}
+
+/// The permits of gets that read from the disk.
+#[derive(Clone, Debug)]
+pub(crate) struct DiskReads(Arc<Semaphore>);
+
+impl Default for DiskReads {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(DISK_READS_MAX)))
+    }
 }
 
 /// What was served here, and how.
@@ -101,7 +115,7 @@ enum Quick {
     /// The answer.
     Value(Option<Bytes>),
     /// The lease holds, but only the disk knows the value.
-    Disk(ReadTicket, Generation),
+    Disk,
     /// The lease does not hold, or the value has expired and the log does not say so yet.
     NoLease,
 }
@@ -203,7 +217,7 @@ impl LocalStore {
         }
     }
 
-    /// Reads a key's record.
+    /// Reads a key's record. Try [`LocalStore::read_quickly`] first: this takes another thread even for a cached key.
     pub async fn read(
         &self,
         partition: PartitionId,
@@ -211,9 +225,7 @@ impl LocalStore {
         consistency: Consistency,
         deadline: Instant,
     ) -> Result<Stored, PeerRefusal> {
-        if let Some(answer) = self.read_quickly(partition, key, consistency) {
-            return answer;
-        }
+        self.replica_to_read(partition, key)?;
         let (record, staleness_ms) = match consistency {
             Consistency::Linearizable => {
                 let mut record = self.read_confirmed(partition, key, deadline).await?;
@@ -228,6 +240,7 @@ impl LocalStore {
                 let no_replica = || PeerRefusal::NoReplica { epoch: self.view.epoch() };
                 let as_of = self.as_of(partition).ok_or_else(no_replica)?;
                 let record = self.read_current(partition, key).await?;
+                self.counters.stale.increment(1);
                 let record = record.filter(|it| !self.has_expired(partition, it));
                 (record, Some(as_of.age_ms().ok_or_else(no_replica)?))
             }
@@ -245,15 +258,9 @@ impl LocalStore {
         key: &[u8],
         consistency: Consistency,
     ) -> Option<Result<Stored, PeerRefusal>> {
-        if check_key(key).is_err() {
-            return Some(Err(PeerRefusal::OutOfLimits));
-        }
-        if self.closing.load(Ordering::Acquire) {
-            return Some(Err(PeerRefusal::ShuttingDown));
-        }
-        let Some(replica) = self.replica(partition) else {
-            let epoch = self.view.epoch();
-            return Some(Err(PeerRefusal::NoReplica { epoch }));
+        let replica = match self.replica_to_read(partition, key) {
+            Ok(replica) => replica,
+            Err(refusal) => return Some(Err(refusal)),
         };
         let as_of = match consistency {
             Consistency::Linearizable => None,
@@ -277,17 +284,30 @@ impl LocalStore {
                         None
                     }
                     Some(as_of) => {
-                        self.counters.stale.increment(1);
                         // Without an age the read is made again, off the quick way.
-                        Some(as_of.age_ms()?)
+                        let age_ms = as_of.age_ms()?;
+                        self.counters.stale.increment(1);
+                        Some(age_ms)
                     }
                 };
                 self.note_read(&replica, key, record.as_ref());
                 Some(Ok(Stored { record, staleness_ms }))
             }
-            Ok(Quick::Disk(..) | Quick::NoLease) => None,
+            Ok(Quick::Disk | Quick::NoLease) => None,
             Err(error) => Some(Err(self.failed(partition, &error))),
         }
+    }
+
+    fn replica_to_read(
+        &self,
+        partition: PartitionId,
+        key: &[u8],
+    ) -> Result<LocalReplica, PeerRefusal> {
+        check_key(key).map_err(|_| PeerRefusal::OutOfLimits)?;
+        if self.closing.load(Ordering::Acquire) {
+            return Err(PeerRefusal::ShuttingDown);
+        }
+        self.replica(partition).ok_or_else(|| PeerRefusal::NoReplica { epoch: self.view.epoch() })
     }
 
     pub(super) fn note_read(&self, replica: &LocalReplica, key: &[u8], record: Option<&Bytes>) {
@@ -398,6 +418,15 @@ impl LocalStore {
         })
     }
 
+    /// Begins a read if the lease holds, and has the lease renewed if it ends soon.
+    pub(super) fn arrive(&self, gate: &ReadGate, partition: PartitionId) -> Option<ReadTicket> {
+        let ticket = gate.arrive(clock::now(), self.renew_within)?;
+        if ticket.renew {
+            self.core.hint(Event::RenewLease { partition });
+        }
+        Some(ticket)
+    }
+
     fn read_under_lease(
         &self,
         gate: &ReadGate,
@@ -405,18 +434,13 @@ impl LocalStore {
         key: &[u8],
     ) -> Result<Quick, StorageError> {
         for _ in 0..READ_RETRIES_MAX {
-            let Some(ticket) = gate.arrive(clock::now(), self.renew_within) else {
-                return Ok(Quick::NoLease);
-            };
-            if ticket.renew {
-                self.core.hint(Event::RenewLease { partition });
-            }
+            let Some(ticket) = self.arrive(gate, partition) else { return Ok(Quick::NoLease) };
             let generation = gate.generation();
             // Before the value: a later one may have been extended since.
             let clock_ms = gate.applied_clock_ms();
             let record = match self.database.get_cached(partition, generation, key)? {
                 CacheAnswer::Hit(record) => live_at(clock_ms, record),
-                CacheAnswer::NotInMemory => return Ok(Quick::Disk(ticket, generation)),
+                CacheAnswer::NotInMemory => return Ok(Quick::Disk),
             };
             if gate.generation() != generation {
                 continue;
@@ -439,14 +463,13 @@ impl LocalStore {
         key: &Bytes,
         deadline: Instant,
     ) -> Result<Option<Bytes>, PeerRefusal> {
-        if let Some(replica) = self.replica(partition)
-            && let Ok(Quick::Disk(ticket, generation)) =
-                self.read_under_lease(&replica.gate, partition, key)
+        if let Some(LocalReplica { gate, .. }) = self.replica(partition)
+            && let Some(ticket) = self.arrive(&gate, partition)
         {
-            let clock_ms = replica.gate.applied_clock_ms();
+            let (generation, clock_ms) = (gate.generation(), gate.applied_clock_ms());
             let record = live_at(clock_ms, self.read_disk(partition, generation, key).await?);
-            let gate = &replica.gate;
             if gate.generation() == generation && gate.still_held(&ticket, clock::now()) {
+                self.counters.lease.increment(1);
                 return Ok(record);
             }
         }
@@ -530,7 +553,11 @@ impl LocalStore {
     ) -> Result<Option<Bytes>, PeerRefusal> {
         self.counters.disk.increment(1);
         let (database, key) = (self.database.clone(), key.clone());
-        let read = move || database.get(partition, generation, &key);
+        let permit = Arc::clone(&self.disk_reads.0).acquire_owned().await;
+        let read = move || {
+            let _permit = permit;
+            database.get(partition, generation, &key)
+        };
         match tokio::task::spawn_blocking(read).await {
             Ok(read) => read.map_err(|error| self.failed(partition, &error)),
             Err(interrupted) => Err(PeerRefusal::Storage { reason: interrupted.to_string() }),

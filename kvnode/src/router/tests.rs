@@ -170,6 +170,7 @@ async fn setup(scripts: [Script; 3]) -> Setup {
         renew_within: Duration::from_millis(100),
         counters: ServedCounters::default(),
         hot_keys: HotKeys::default(),
+        disk_reads: Default::default(),
         listings: Listings::new().unwrap(),
         limiter: Limiter::default(),
         faults: Faults::NONE,
