@@ -40,6 +40,7 @@ mod sync;
 mod synced;
 mod trash;
 mod wal;
+mod warm;
 
 pub use census::{CountedReplica, ReplicaSize};
 pub use compaction::{CompactionProgress, Compactor};
@@ -56,6 +57,7 @@ pub use read_point::ReadPoint;
 pub use store::StoreHandle;
 pub use sync::{SyncThread, SyncWatch};
 pub use wal::WalDamage;
+pub use warm::WarmRead;
 
 #[cfg(test)]
 mod tests;

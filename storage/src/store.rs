@@ -13,6 +13,7 @@ use super::database::Database;
 use super::error::{StorageError, chain};
 use super::keys::{self, Family};
 use super::no_room;
+use super::warm::{WarmRead, WarmRows};
 
 /// Up to this many entries are dropped one by one: a range deletion slows every later read of the
 /// log down a little, until a compaction has taken it to the bottom.
@@ -21,6 +22,7 @@ const SINGLE_DELETES_MAX: u64 = 16;
 /// The core's handle: one turn is one RocksDB batch, written without waiting for the disk.
 pub struct StoreHandle {
     database: Database,
+    warm: WarmRows,
     /// Memory of the key and the value being added, used again for each.
     key: Vec<u8>,
     value: Vec<u8>,
@@ -58,7 +60,19 @@ impl StoreHandle {
     /// A handle for the thread of the core.
     #[must_use]
     pub fn new(database: Database) -> Self {
-        Self { database, key: Vec::new(), value: Vec::new() }
+        Self { database, warm: WarmRows::default(), key: Vec::new(), value: Vec::new() }
+    }
+
+    /// Prepares a read of a row that will soon be needed. Once the read has run, the row is in memory.
+    #[must_use]
+    pub fn warm(
+        &mut self,
+        partition: PartitionId,
+        generation: Generation,
+        key: Bytes,
+        need: Need,
+    ) -> WarmRead {
+        self.warm.reserve(partition, generation, key, need)
     }
 
     fn add(
@@ -92,6 +106,7 @@ impl StoreHandle {
                 batch.put_cf(meta, keys::progress(*group), codec::encode(progress));
             }
             &WriteOp::Tombstone { group, replica } => {
+                self.warm.clear();
                 batch.delete_cf(meta, keys::replica(group));
                 batch.delete_cf(meta, keys::progress(group));
                 batch.put_cf(meta, keys::tombstone(group, replica), codec::encode(&()));
@@ -106,10 +121,12 @@ impl StoreHandle {
             }
             WriteOp::PutRecord { partition, generation, key, record } => {
                 keys::data_into(&mut self.key, *partition, *generation, key);
+                self.warm.void(&self.key);
                 batch.put_cf(data, &self.key, record);
             }
             WriteOp::DeleteRecord { partition, generation, key } => {
                 keys::data_into(&mut self.key, *partition, *generation, key);
+                self.warm.void(&self.key);
                 batch.delete_cf(data, &self.key);
             }
             WriteOp::Cluster { state } => {
@@ -137,6 +154,9 @@ impl Store for StoreHandle {
         key: &[u8],
         need: Need,
     ) -> Result<Option<Bytes>, ReadError> {
+        if let Some(row) = self.warm.get(partition, generation, key, need) {
+            return Ok(row);
+        }
         match self.database.lookup(partition, generation, key, Tier::Memory, |row| need.of(row)) {
             Ok(Some(row)) => Ok(row),
             Ok(None) => Err(ReadError::NotInMemory),

@@ -24,7 +24,7 @@ use crate::lasting::Lasting;
 use crate::spent::Spent;
 use crate::transport::Peers;
 use crate::view::ViewHandle;
-use storage::{Database, SyncThread};
+use storage::{Database, StoreHandle, SyncThread};
 
 /// Carries out effects. Lives on the core's thread.
 pub(super) struct Executor {
@@ -46,9 +46,9 @@ pub(super) struct Executor {
 }
 
 impl Executor {
-    pub fn carry_out(&mut self, effects: &mut Vec<Effect<ReplyTo>>) {
+    pub fn carry_out(&mut self, effects: &mut Vec<Effect<ReplyTo>>, store: &mut StoreHandle) {
         for effect in effects.drain(..) {
-            self.one(effect);
+            self.one(effect, store);
         }
         self.groups.publish();
         for (to, messages) in &mut self.outgoing {
@@ -63,7 +63,7 @@ impl Executor {
         self.view.with(|view| view.map_or(Level::FIRST, |view| view.state.level))
     }
 
-    fn one(&mut self, effect: Effect<ReplyTo>) {
+    fn one(&mut self, effect: Effect<ReplyTo>, store: &mut StoreHandle) {
         match effect {
             Effect::Send { to, message } => self.outgoing.entry(to).or_default().push(message),
             Effect::Reply { to, reply, steps } => {
@@ -83,7 +83,7 @@ impl Executor {
             }
             Effect::Prefetch(request) => self.prefetcher.start(request),
             Effect::Warm { partition, generation, rows } => {
-                self.prefetcher.warm(partition, generation, rows);
+                self.prefetcher.warm(store, partition, generation, rows);
             }
             Effect::LoadChanged(load) => self.load.changed(load),
             Effect::BuildSnapshot { group } => self.background.start(Job::BuildSnapshot { group }),

@@ -140,7 +140,7 @@ impl Runner {
         let mut events: Vec<Event<ReplyTo>> = Vec::new();
         events.extend(accepted.map(Event::AdoptView));
         let mut core = Core::boot(config, boot, &mut effects);
-        self.executor.carry_out(&mut effects);
+        self.executor.carry_out(&mut effects, &mut self.store);
         if events.is_empty() {
             self.tell_booted();
         }
@@ -152,7 +152,7 @@ impl Runner {
             if let Err(error) = core.turn(began, &mut events, &mut self.store, &mut effects) {
                 self.store.fail(&error);
             }
-            self.executor.carry_out(&mut effects);
+            self.executor.carry_out(&mut effects, &mut self.store);
             self.tell_booted();
             turn_seconds.record(clock::now().since(began).as_secs_f64());
         }

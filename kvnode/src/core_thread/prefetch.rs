@@ -9,13 +9,12 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use bytes::Bytes;
 use kvcore::partition::{Need, RowRead};
 use kvcore::storage::{FetchedRow, Prefetch, Unreadable};
 use kvcore::{Event, Generation};
 use metrics::{Counter, counter};
 use placement::PartitionId;
-use storage::{Database, chain};
+use storage::{Database, StoreHandle, WarmRead, chain};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::core_handle::CoreHandle;
@@ -47,7 +46,7 @@ pub(super) struct Prefetcher {
 /// Rows that wait to be read into the cache, and how many threads do that.
 #[derive(Default)]
 struct Warming {
-    rows: VecDeque<(PartitionId, Generation, Bytes)>,
+    rows: VecDeque<WarmRead>,
     threads: usize,
 }
 
@@ -102,13 +101,18 @@ impl Prefetcher {
     }
 
     /// Queues rows to be read into the cache; [`Prefetcher::end_turn`] starts that.
-    pub fn warm(&mut self, partition: PartitionId, generation: Generation, rows: Vec<RowRead>) {
+    pub fn warm(
+        &mut self,
+        store: &mut StoreHandle,
+        partition: PartitionId,
+        generation: Generation,
+        rows: Vec<RowRead>,
+    ) {
         let mut warming = lock(&self.warming);
         if warming.rows.len() < WARM_ROWS_MAX {
             self.rows.increment(rows.len() as u64);
-            warming
-                .rows
-                .extend(rows.into_iter().map(|it| (partition, generation.of(it.kind), it.key)));
+            let read = |it: RowRead| store.warm(partition, generation.of(it.kind), it.key, it.need);
+            warming.rows.extend(rows.into_iter().map(read));
             self.has_news = true;
         }
     }
@@ -182,13 +186,12 @@ fn warm(warming: &Mutex<Warming>, database: &Database) {
     let _abort = AbortOnPanic("a prefetch thread");
     loop {
         let mut queue = lock(warming);
-        let Some((partition, generation, key)) = queue.rows.pop_front() else {
+        let Some(read) = queue.rows.pop_front() else {
             queue.threads -= 1;
             return;
         };
         drop(queue);
-        // Whoever needs the row meets the error again.
-        let _ = database.record_bytes(partition, generation, &key, true);
+        read.run(database);
     }
 }
 

@@ -80,6 +80,39 @@ fn the_core_reads_no_file_and_is_never_told_that_a_cold_key_is_absent() {
 }
 
 #[test]
+fn a_warmed_row_needs_no_lookup_and_is_void_once_it_is_written() {
+    let mut fixture = with_small_cache();
+    let (old, new) = (record(1, &[1; 500]), record(2, b"new"));
+    fixture.write((0..4).map(|number| put(1, &key(number), old.clone())).collect());
+    fixture.flush();
+    let [kept, replaced, deleted, head, created] = [0, 1, 2, 3, 4].map(key);
+    for (key, need) in [&kept, &replaced, &deleted, &created]
+        .map(|key| (key, Need::Whole))
+        .into_iter()
+        .chain([(&head, Need::Head)])
+    {
+        let read = fixture.store.warm(PARTITION, Generation(1), key.clone().into(), need);
+        read.run(&fixture.database);
+    }
+    fixture.write(vec![
+        put(1, &replaced, new.clone()),
+        delete(1, &deleted),
+        put(1, &created, new.clone()),
+    ]);
+    let row = |generation, key| {
+        fixture.store.row(PARTITION, Generation(generation), key, Need::Whole).unwrap()
+    };
+    let lookups =
+        counted(PerfMetric::BlockCacheHitCount, || assert_eq!(row(1, &kept), Some(old.clone())));
+    assert_eq!(lookups, 0);
+    assert_eq!(
+        [row(1, &replaced), row(1, &deleted), row(1, &created)],
+        [Some(new.clone()), None, Some(new)]
+    );
+    assert_eq!([row(1, &head), row(2, &kept)], [Some(old), None]);
+}
+
+#[test]
 fn iterators_walk_over_no_tombstones_beyond_their_range() {
     let mut fixture = Fixture::new();
     let system = Generation(1).system().get();
