@@ -35,8 +35,10 @@ impl Database {
     #[must_use]
     pub fn damaged_files(&self) -> Vec<String> {
         let mut damaged = self.inner.damaged.lock().unwrap_or_else(PoisonError::into_inner);
-        if damaged.is_empty() {
-            return Vec::new();
+        // RocksDB lists its files under its mutex, so it is asked only once a file has gone.
+        let store = self.inner.directory.store();
+        if damaged.iter().all(|file| store.join(file).exists()) {
+            return damaged.iter().cloned().collect();
         }
         match self.inner.db.live_files() {
             Ok(live) => {
