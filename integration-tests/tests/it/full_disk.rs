@@ -96,6 +96,8 @@ async fn restart_with(
 
 /// Bytes of a file system that one node has for itself.
 const SMALL_DISK: &str = "size=640m";
+/// Less than a node waits for on a large disk.
+const TINY_DISK: &str = "size=100m";
 /// What is written in each round: more than the room that is left.
 const ROUND_VALUES: u8 = 120;
 const VALUE_BYTES: usize = 1 << 20;
@@ -109,8 +111,8 @@ struct SmallDisk {
 
 impl SmallDisk {
     /// Mounts one. Where this user may not, the test is [skipped](skip) and the result is `None`.
-    fn mount(path: &Path) -> anyhow::Result<Option<Self>> {
-        let mount = ["-t", "tmpfs", "-o", SMALL_DISK, "tmpfs"];
+    fn mount(path: &Path, size: &str) -> anyhow::Result<Option<Self>> {
+        let mount = ["-t", "tmpfs", "-o", size, "tmpfs"];
         let mounted = Command::new("mount").args(mount).arg(path).output()?;
         match mounted.status.success() {
             true => Ok(Some(Self { path: path.to_owned() })),
@@ -149,7 +151,9 @@ impl Drop for SmallDisk {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_whose_disk_fills_up_three_times_lives_and_catches_up_each_time()
 -> anyhow::Result<()> {
-    let Some((cluster, disk)) = one_on_a_small_disk("96MiB").await? else { return Ok(()) };
+    let Some((cluster, disk)) = one_on_a_small_disk(SMALL_DISK, "96MiB").await? else {
+        return Ok(());
+    };
     for round in 0..3 {
         if round == 1 {
             // So that memory holds nothing: a node that has no room to write that out when it starts waits for some.
@@ -193,7 +197,7 @@ async fn a_member_whose_disk_fills_up_three_times_lives_and_catches_up_each_time
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_keeps_no_reserve_and_writes_until_nothing_is_left_goes_on_with_room()
 -> anyhow::Result<()> {
-    let Some((cluster, disk)) = one_on_a_small_disk("0").await? else { return Ok(()) };
+    let Some((cluster, disk)) = one_on_a_small_disk(SMALL_DISK, "0").await? else { return Ok(()) };
     for round in 0..2 {
         let filler = disk.leave(0)?;
         write_round(&cluster, round).await?;
@@ -212,9 +216,38 @@ async fn a_member_that_keeps_no_reserve_and_writes_until_nothing_is_left_goes_on
     cluster.finish()
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_starts_on_a_tiny_full_disk_resumes_when_space_is_freed() -> anyhow::Result<()>
+{
+    let Some((cluster, disk)) = one_on_a_small_disk(TINY_DISK, "16MiB").await? else {
+        return Ok(());
+    };
+    let mut wire = Wire::new(cluster.node(0).client_address());
+    surely(&mut wire, &Request::put("/v1/kv/before", vec![1; VALUE_BYTES])).await?;
+    wait_caught_up(&cluster).await?;
+    cluster.node(2).kill()?;
+    let filler = disk.leave(0)?;
+    cluster.node(2).start()?;
+    wait_for("the node to wait for space", CATCH_UP_DEADLINE, async || {
+        let log = cluster.node(2).log();
+        log.contains("the node waits for some").then_some(()).ok_or(log)
+    })
+    .await?;
+    surely(&mut wire, &Request::put("/v1/kv/after", vec![2; VALUE_BYTES])).await?;
+    fs::remove_file(filler)?;
+    cluster.wait_status(2, "/readyz", 200).await?;
+    wait_caught_up(&cluster).await?;
+    cluster.node(2).kill()?;
+    drop(disk);
+    cluster.finish()
+}
+
 /// A cluster whose third node has a small disk of its own; all keep that much of theirs free. None where this user
 /// may not mount one.
-async fn one_on_a_small_disk(reserve: &str) -> anyhow::Result<Option<(Cluster, SmallDisk)>> {
+async fn one_on_a_small_disk(
+    size: &str,
+    reserve: &str,
+) -> anyhow::Result<Option<(Cluster, SmallDisk)>> {
     let options = ClusterOptions {
         partitions: 4,
         arguments: vec!["--disk-reserve-bytes".to_owned(), reserve.to_owned()],
@@ -223,7 +256,7 @@ async fn one_on_a_small_disk(reserve: &str) -> anyhow::Result<Option<(Cluster, S
     let cluster = Cluster::start_unfounded(options).await?;
     cluster.node(2).kill()?;
     cluster.node(2).wipe()?;
-    let Some(disk) = SmallDisk::mount(&cluster.node(2).data_dir)? else {
+    let Some(disk) = SmallDisk::mount(&cluster.node(2).data_dir, size)? else {
         return cluster.finish().map(|()| None);
     };
     cluster.node(2).start()?;
