@@ -125,7 +125,7 @@ fn print(globals: &Globals, status: &CompactionStatus) -> Result<(), Failure> {
         vec![Cell::new(&node.node), size(before), size(after), size(freed), Cell::new(state)]
     };
     let columns = ["node", "before", "after", "freed", "state"];
-    output::text(&globals.text_table(&columns, status.nodes.iter().map(row).collect()))
+    output::text(&output::sentence_table(&columns, status.nodes.iter().map(row).collect()))
 }
 
 /// Fails unless every node has finished.

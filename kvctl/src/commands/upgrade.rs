@@ -46,7 +46,7 @@ pub async fn run(
         let newer = upgraded_nodes(globals, feature_level).await?;
         if !newer.is_empty() {
             let message = format!(
-                "not all nodes are upgraded: only {} support a newer feature level than {feature_level}",
+                "not all nodes are upgraded: a feature level above {feature_level} is supported only by {}",
                 newer.join(", ")
             );
             return Err(Failure::new(Exit::Conflict, message).with_hint("kvctl status"));

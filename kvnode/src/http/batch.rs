@@ -421,7 +421,7 @@ async fn together(
     options: RequestOptions,
     share: &mut Share,
 ) -> Result<Together, Refusal> {
-    require_writes(app, "atomic batches")?;
+    require_writes(app, "an atomic batch")?;
     let Some(first) = writes.first_mut() else { return Ok((Ok(Vec::new()), false)) };
     // Older nodes would look for it elsewhere.
     if let Some(once) = first.once.as_mut().filter(|_| knows_fourth(app)) {

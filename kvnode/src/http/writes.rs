@@ -27,7 +27,8 @@ pub fn require_level(app: &App, needed: Level, what: &str) -> Result<(), Refusal
     if level >= needed {
         return Ok(());
     }
-    let detail = format!("{what}: not before all nodes are upgraded and that is confirmed");
+    let detail =
+        format!("{what} needs feature level {needed}, but the cluster is at level {level}");
     let problem = Problem::new(ProblemCode::NotImplemented, detail);
     Err(problem.with_hint("kvctl upgrade finish").into())
 }
