@@ -11,6 +11,9 @@ use super::error::StorageError;
 use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
 use super::read_point::ReadPoint;
 
+/// A page ends after so many expired records, so that the caller can check its deadline.
+const SKIPPED_MAX: usize = 4096;
+
 /// What a page is to hold.
 #[derive(Clone, Copy, Debug)]
 pub struct PageRequest<'a> {
@@ -24,6 +27,8 @@ pub struct PageRequest<'a> {
     pub bytes_max: usize,
     /// Longer records are named, but left out.
     pub record_bytes_max: usize,
+    /// Records that have expired by this time, in unix milliseconds, are skipped.
+    pub clock_ms: u64,
     /// When to give up, with an error for which [`StorageError::is_timeout`] holds.
     pub deadline: Instant,
 }
@@ -35,6 +40,8 @@ pub struct Page {
     pub records: Vec<PageRecord>,
     /// Whether there is more after the last one.
     pub more: bool,
+    /// The last key that was listed or skipped.
+    pub last: Option<Bytes>,
 }
 
 /// A record on a page.
@@ -65,15 +72,24 @@ impl ReadPoint {
         }
         let mut iterator = self.browse(range, Some(request.deadline));
         let mut page = Page::default();
-        let mut bytes = 0;
+        let (mut bytes, mut skipped, mut last) = (0, 0, Vec::new());
         while let Some((key, record)) = iterator.item() {
-            if page.records.len() >= request.records_max || bytes >= request.bytes_max {
+            if page.records.len() >= request.records_max
+                || bytes >= request.bytes_max
+                || skipped >= SKIPPED_MAX
+            {
                 page.more = true;
-                return Ok(page);
+                break;
             }
             let head = RecordHead::decode(record).map_err(|error| {
                 StorageError::contradiction(Family::Data, key, error.to_string())
             })?;
+            key[DATA_PREFIX_BYTES..].clone_into(&mut last);
+            if !head.is_live(request.clock_ms) {
+                skipped += 1;
+                iterator.next();
+                continue;
+            }
             let is_short = record.len() <= request.record_bytes_max;
             let record = is_short.then(|| Bytes::copy_from_slice(record));
             bytes += key.len() + record.as_ref().map_or(0, Bytes::len);
@@ -82,6 +98,7 @@ impl ReadPoint {
             iterator.next();
         }
         self.check_end(&iterator, "reading a page of records")?;
+        page.last = (skipped + page.records.len() > 0).then(|| last.into());
         Ok(page)
     }
 }

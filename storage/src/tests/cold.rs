@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use kvcore::Generation;
 use kvcore::flow::Limit;
-use kvcore::partition::Need;
+use kvcore::partition::{Need, Record};
 use kvcore::storage::{ReadError, Store, WriteOp};
 use rocksdb::perf::PerfMetric;
 
@@ -131,6 +131,28 @@ fn iterators_walk_over_no_tombstones_beyond_their_range() {
     assert_eq!(skipped(&|| assert_eq!(events(), [])), 0);
     let expired = || database.expired(PARTITION, Generation(1), (0, 5), 10).unwrap();
     assert_eq!(skipped(&|| assert_eq!(expired(), (Vec::new(), u64::MAX))), 0);
+}
+
+#[test]
+fn a_page_skips_thousands_of_expired_records_and_says_where_to_continue() {
+    let mut fixture = Fixture::new();
+    let expiring = |at_ms| {
+        let record = Record::decode(record(1, b"v")).unwrap();
+        Record { expires_at_ms: Some(at_ms), ..record }.encode()
+    };
+    fixture.write(
+        (0..5000).map(|it| put(1, &key(it), expiring(if it == 4999 { 11 } else { 10 }))).collect(),
+    );
+    let point = fixture.database.read_point();
+    let page = |after: Option<&[u8]>| {
+        let request = PageRequest { after, records_max: 2, clock_ms: 10, ..page_of(b"") };
+        point.page(PARTITION, Generation(1), request).unwrap()
+    };
+    let first = page(None);
+    assert_eq!((first.records.len(), first.more), (0, true));
+    let second = page(first.last.as_deref());
+    let keys: Vec<_> = second.records.iter().map(|it| it.key.to_vec()).collect();
+    assert_eq!((keys, second.more), (vec![key(4999)], false));
 }
 
 #[test]

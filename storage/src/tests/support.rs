@@ -288,6 +288,7 @@ pub fn page_of(prefix: &[u8]) -> PageRequest<'_> {
         records_max: 1000,
         bytes_max: usize::MAX,
         record_bytes_max: usize::MAX,
+        clock_ms: 0,
         deadline: Instant::now() + Duration::from_secs(60),
     }
 }

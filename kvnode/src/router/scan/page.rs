@@ -8,9 +8,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX};
+use kvcore::Generation;
 use kvcore::partition::{Record, RecordHead};
 use kvcore::read_gate::ReadTicket;
-use kvcore::{Event, Generation};
 use placement::PartitionId;
 use storage::{PageRequest, ReadPoint, StorageError};
 use tokio::sync::Semaphore;
@@ -114,10 +114,16 @@ impl LocalStore {
         }
         for _ in 0..ATTEMPTS_MAX {
             let parts: Arc<[Part]> = led.iter().map(Led::part).collect();
+            // The leases have to hold when the point is taken. Reading it may take longer than they last.
+            let (point, now) = (self.database.read_point(), clock::now());
+            let has_lapsed = |led: &&Led| {
+                led.ticket.as_ref().is_some_and(|it| !led.replica.gate.still_held(it, now))
+            };
+            let mut lost: BTreeSet<_> =
+                led.iter().filter(has_lapsed).map(|led| led.partition).collect();
             let found = {
-                let (database, parts, range) =
-                    (self.database.clone(), Arc::clone(&parts), range.clone());
-                let read = move || read(&database.read_point(), &parts, &range, deadline);
+                let (parts, range) = (Arc::clone(&parts), range.clone());
+                let read = move || read(&point, &parts, &range, deadline);
                 let found = self.listings.threads.run(read).await;
                 found.map_err(|stopping| PeerRefusal::Storage { reason: stopping.to_string() })?
             };
@@ -128,19 +134,13 @@ impl LocalStore {
                 self.failed(*partition, error);
                 *partition
             });
-            let now = clock::now();
-            let is_lost = |(led, part): (&Led, &Part)| {
-                let is_held = |ticket| led.replica.gate.still_held(ticket, now);
-                unreadable == Some(led.partition)
-                    || !self.is_current(led.partition, &led.replica, part.generation)
-                    || !led.ticket.as_ref().is_none_or(is_held)
+            let is_replaced = |(led, part): &(&Led, &Part)| {
+                !self.is_current(led.partition, &led.replica, part.generation)
             };
-            let lost: BTreeSet<PartitionId> = led
-                .iter()
-                .zip(parts.iter())
-                .filter(|both| is_lost(*both))
-                .map(|(led, _)| led.partition)
-                .collect();
+            lost.extend(
+                led.iter().zip(parts.iter()).filter(is_replaced).map(|(led, _)| led.partition),
+            );
+            lost.extend(unreadable);
             if !lost.is_empty() {
                 led.retain(|led| !lost.contains(&led.partition));
                 elsewhere.extend(lost.into_iter().map(|partition| (partition, None)));
@@ -166,11 +166,9 @@ impl LocalStore {
         let no_replica = || PeerRefusal::NoReplica { epoch: self.view.epoch() };
         let replica = self.replica(partition).ok_or_else(no_replica)?;
         let now = clock::now();
-        let ticket = replica.gate.arrive(now, self.renew_within);
-        match &ticket {
-            Some(ticket) if ticket.renew => self.core.hint(Event::RenewLease { partition }),
-            Some(_) => {}
-            None => self.confirm(partition, deadline).await?,
+        let ticket = self.arrive(&replica.gate, partition);
+        if ticket.is_none() {
+            self.confirm(partition, deadline).await?;
         }
         let clock_ms = replica.gate.clock_ms(now);
         Ok(Led { partition, replica, ticket, clock_ms })
@@ -209,20 +207,21 @@ fn read(
             records_max,
             bytes_max,
             record_bytes_max,
+            clock_ms: part.logged_ms,
             deadline,
         };
         let page = point.page(part.partition, part.generation, request);
         let page = page.map_err(|error| (part.partition, error))?;
-        let last = page.records.last().map(|it| it.key.clone()).or(after);
         let mut items = Vec::with_capacity(page.records.len());
         for it in page.records {
-            if it.head.is_live(part.clock_ms.max(part.logged_ms)) {
-                items.push((it.key, (place, it.head, it.record)));
-            } else if it.head.is_live(part.logged_ms) {
+            if !it.head.is_live(part.clock_ms) {
+                // The listing starts over once the log has the time, so the rest is not read.
                 overdue.insert(part.partition);
+                return Ok(());
             }
+            items.push((it.key, (place, it.head, it.record)));
         }
-        merge.add(items, page.more.then_some((place, last)));
+        merge.add(items, page.more.then_some((place, page.last.or(after))));
         Ok(())
     };
     for place in 0..parts.len() {
