@@ -39,7 +39,7 @@ pub struct Settings {
     /// Bytes of applied entries that a group keeps in memory for followers that lag a little.
     pub log_cache_bytes: usize,
     /// A log longer than this is truncated up to what every replica has. Small, so that most entries
-    /// die in the memtables and never reach a table file.
+    /// die in the memtables and never reach a table file. Beside large commands, an eighth of this is enough.
     pub log_truncate_bytes: u64,
     /// A log longer than this is truncated without waiting for voters that are behind; they come
     /// back by snapshot.

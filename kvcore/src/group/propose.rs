@@ -33,6 +33,15 @@ impl<R> Waiting<R> {
         self.commands.is_empty()
     }
 
+    /// Bytes of the commands for a partition.
+    pub fn bytes(&self) -> u64 {
+        let size = |(work, _): &(Work, _)| match work {
+            Work::Partition(command) => command.size() as u64,
+            Work::Cluster(_) => 0,
+        };
+        self.commands.iter().map(size).sum()
+    }
+
     /// Whether the outcome of a command rests on what time it is, as that of a condition does where values expire.
     fn needs_time(&self, has_endings: bool) -> bool {
         self.commands.iter().any(|(work, _)| match work {
@@ -304,6 +313,7 @@ impl<R> Replica<R> {
             // A new leader hears the clocks of most voters within two heartbeats.
             return;
         }
+        self.truncate_beside_large_commands(turn);
         while !self.waiting.commands.is_empty() {
             let clock_ms = clock_ms.unwrap_or(0);
             let (data, replies) = self.next_payload(turn.settings.entry_bytes_max, clock_ms);

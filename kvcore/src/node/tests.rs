@@ -5,6 +5,7 @@ mod harness;
 mod prefetch;
 mod reads;
 mod refused;
+mod truncation;
 
 use std::sync::Arc;
 use std::time::Duration;

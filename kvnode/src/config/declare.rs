@@ -167,7 +167,8 @@ settings! {
     /// Time that requests in progress have to complete when the node stops.
     drain_timeout: Duration = HttpLimits::default().drain_timeout;
 
-    /// Size at which a partition's Raft log is truncated; entries that a replica lacks are kept.
+    /// Size at which a partition's Raft log is truncated; large writes truncate it from an eighth of this. Entries that a
+    /// replica lacks are kept.
     log_truncate_bytes: ByteSize = ByteSize::of_u64(Settings::default().log_truncate_bytes);
     /// Maximum size of a partition's Raft log that is kept for replicas that are behind.
     /// Replicas that need more receive a snapshot.
