@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -49,6 +50,8 @@ pub struct Compactor {
     /// RocksDB's number of the set of files in which blobs were measured last.
     measured: u64,
     have_files_changed: bool,
+    /// Whether files have changed since the node was last quiet.
+    may_have_obsolete_files: bool,
     is_collecting: bool,
     /// Blob files up to this number are rewritten whatever garbage they are known to hold.
     rewrite_through: Option<u64>,
@@ -71,6 +74,7 @@ impl Compactor {
             is_quiet: false,
             measured: 0,
             have_files_changed: true,
+            may_have_obsolete_files: false,
             is_collecting: false,
             rewrite_through: None,
             blobs_not_before: now,
@@ -95,7 +99,7 @@ impl Compactor {
         let files = self.database.property(Family::Data, "rocksdb.current-super-version-number");
         if std::mem::replace(&mut self.measured, files) != files {
             self.database.measure_blobs();
-            self.have_files_changed = true;
+            (self.have_files_changed, self.may_have_obsolete_files) = (true, true);
         }
         let (at, before) = self.written;
         if now - at >= RECONSIDER_EVERY {
@@ -103,6 +107,9 @@ impl Compactor {
             self.is_quiet =
                 (bytes - before) as f64 / (now - at).as_secs_f64() < QUIET_BYTES_PER_SECOND;
             self.written = (now, bytes);
+            if self.is_quiet && std::mem::take(&mut self.may_have_obsolete_files) {
+                self.database.delete_obsolete_files();
+            }
             if (std::mem::take(&mut self.have_files_changed)
                 || self.disk.room() != DiskRoom::Enough)
                 && let Err(error) = self.database.discard_incomplete_blob_files()
@@ -261,24 +268,42 @@ impl Compactor {
 
     /// Runs a round of garbage collection, and waits until its files have gone.
     fn blob_round(&self, through: u64, bytes_max: u64) -> Result<u64, Obstacle> {
-        /// An iterator keeps the files that it may read; most end far sooner.
-        const READERS_END: Duration = Duration::from_secs(60);
-        const POLL: Duration = Duration::from_millis(100);
-        self.check_obstacles()?;
-        self.database.discard_incomplete_blob_files()?;
-        let oldest = self.database.blob_files()?.into_iter().next();
-        let available = self.disk.space()?.available;
-        let bytes = blob_gc::round(&self.database, through, bytes_max, available)?;
-        let began = Instant::now();
-        while bytes > 0 && oldest.as_ref().is_some_and(|file| file.path.exists()) {
+        /// A round skips the table files that another compaction writes meanwhile, so they keep their blobs.
+        const ATTEMPTS: usize = 3;
+        for _ in 0..ATTEMPTS {
             self.check_obstacles()?;
             self.database.discard_incomplete_blob_files()?;
+            let Some(oldest) = self.database.blob_files()?.into_iter().next() else { return Ok(0) };
+            let available = self.disk.space()?.available;
+            let bytes = blob_gc::round(&self.database, through, bytes_max, available)?;
+            if bytes == 0 || self.wait_until_gone(&oldest.path)? {
+                return Ok(bytes);
+            }
+        }
+        Err(Obstacle::InUse)
+    }
+
+    /// Returns whether a blob file has gone, or else remains although nobody reads an older state.
+    fn wait_until_gone(&self, file: &Path) -> Result<bool, Obstacle> {
+        /// An iterator keeps the files that it may read; most end far sooner.
+        const READERS_END: Duration = Duration::from_secs(60);
+        /// Time for RocksDB's background thread to delete a file.
+        const DELETION: Duration = Duration::from_secs(1);
+        const POLL: Duration = Duration::from_millis(100);
+        let began = Instant::now();
+        while file.exists() {
+            self.check_obstacles()?;
+            self.database.discard_incomplete_blob_files()?;
+            if began.elapsed() > DELETION && !self.database.is_read() {
+                self.database.delete_obsolete_files();
+                return Ok(!file.exists());
+            }
             if began.elapsed() > READERS_END {
                 return Err(Obstacle::InUse);
             }
             std::thread::sleep(POLL);
         }
-        Ok(bytes)
+        Ok(true)
     }
 
     fn run_requested(&mut self) -> Result<(), Obstacle> {

@@ -139,6 +139,15 @@ impl Database {
         }
     }
 
+    /// Deletes files that a get or a size estimate still used when they became obsolete. RocksDB notices those only
+    /// after its next flush or compaction, and a quiet node has none.
+    fn delete_obsolete_files(&self) {
+        let db = &self.inner.db;
+        if let Err(error) = db.disable_file_deletions().and_then(|()| db.enable_file_deletions()) {
+            tracing::warn!(%error, "cannot delete obsolete files");
+        }
+    }
+
     fn is_stopping(&self) -> bool {
         self.inner.compactions.is_stopping.load(Ordering::Relaxed)
     }
