@@ -448,14 +448,6 @@ pub fn find_program(name: &str, variable: &str) -> anyhow::Result<PathBuf> {
         .with_context(|| format!("{name} is not built: run `make build`, or name it in {variable}"))
 }
 
-/// A node that supports the newest feature level, also while released programs do not.
-pub fn newest_program() -> anyhow::Result<PathBuf> {
-    match kvcore::Level::NEWEST == kvcore::Level::RELEASED {
-        true => find_program("kvnode", "KVNODE"),
-        false => find_program("kvnode-faults", "KVNODE_FAULTS"),
-    }
-}
-
 /// Why a test is [skipped](crate::skip) when there is no [`previous_program`].
 pub const NO_PREVIOUS_PROGRAM: &str =
     "KVNODE_PREVIOUS is not set: set it to the output of scripts/previous";

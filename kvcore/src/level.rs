@@ -54,11 +54,8 @@ impl Level {
     /// The level since which large values are kept in blob files, nodes report their write pressure, and operators can
     /// start compactions.
     pub const SEVENTH: Self = Self(7);
-    /// The newest level that released programs support.
-    pub const RELEASED: Self = Self::SIXTH;
-    /// The newest level that this program supports. It supports all earlier ones, too. Test builds also support the
-    /// level that is not finished yet.
-    pub const NEWEST: Self = if cfg!(feature = "faults") { Self::SEVENTH } else { Self::RELEASED };
+    /// The newest level that this program supports. It supports all earlier ones, too.
+    pub const NEWEST: Self = Self::SEVENTH;
 
     /// Its number.
     #[must_use]

@@ -1,7 +1,7 @@
 //! `kvctl compact` on real nodes.
 
 use anyhow::ensure;
-use integration_tests::cluster::{Cluster, ClusterOptions, newest_program};
+use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::plans::{kvctl, kvctl_through};
 use kvapi::PutOptions;
 use kvapi::compaction::{CompactionState, CompactionStatus};
@@ -27,12 +27,8 @@ fn states(status: &CompactionStatus) -> Vec<CompactionState> {
 async fn selected_nodes_free_their_space_and_a_node_that_is_down_is_reported() -> anyhow::Result<()>
 {
     use CompactionState::{Finished, Idle, Unreachable};
-    let cluster = Cluster::start(ClusterOptions {
-        partitions: 2,
-        program: Some(newest_program()?),
-        ..ClusterOptions::default()
-    })
-    .await?;
+    let cluster =
+        Cluster::start(ClusterOptions { partitions: 2, ..ClusterOptions::default() }).await?;
     // Overwrites, because deletions start a compaction automatically.
     let mut value = vec![0_u8; VALUE_BYTES];
     rand::rng().fill(&mut value[..]);

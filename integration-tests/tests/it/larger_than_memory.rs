@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, newest_program};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::plans::{finish, kvctl, kvctl_ok, serve, wait_check};
 use integration_tests::wait::wait_for;
 use rand::rngs::SmallRng;
@@ -23,9 +23,7 @@ const LARGE: usize = 64 << 10;
 
 async fn start(partitions: u32, arguments: &[&str]) -> anyhow::Result<Cluster> {
     let arguments = arguments.iter().map(|&it| it.to_owned()).collect();
-    let program = Some(newest_program()?);
-    Cluster::start(ClusterOptions { partitions, program, arguments, ..ClusterOptions::default() })
-        .await
+    Cluster::start(ClusterOptions { partitions, arguments, ..ClusterOptions::default() }).await
 }
 
 /// A value that LZ4 cannot compress.
