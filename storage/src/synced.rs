@@ -15,6 +15,7 @@ use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::database::Database;
+use super::keys::Family;
 use super::manifest;
 use super::wal::{self, Position};
 
@@ -50,8 +51,18 @@ impl Database {
             self.mark_manifest(&incoming);
         }
         let _alone = self.inner.marking.lock();
-        let end = wal::end(&self.inner.directory.store()).ok();
-        if end.is_some() && end == mark(self.path(), WAL) {
+        let (store, marked) = (self.inner.directory.store(), mark(self.path(), WAL));
+        if let Some(Position { log, offset }) = marked
+            && fs::metadata(wal::path(&store, log)).is_ok_and(|file| file.len() < offset)
+        {
+            // The memtables still have these writes. Until they are flushed, the mark keeps the node from starting.
+            tracing::error!(
+                "the write-ahead log {log:06}.log was truncated; flushing its writes from memory"
+            );
+            self.flush(&Family::ALL);
+        }
+        let end = wal::end(&store).ok();
+        if end.is_some() && end <= marked {
             return;
         }
         self.sync_or_exit();

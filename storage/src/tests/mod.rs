@@ -14,3 +14,4 @@ mod snapshots;
 mod space;
 mod support;
 mod sync;
+mod truncated;
