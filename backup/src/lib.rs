@@ -12,6 +12,7 @@ mod cut;
 mod digest;
 mod item;
 pub mod layers;
+pub mod layout;
 mod manifest;
 mod position;
 pub mod retention;

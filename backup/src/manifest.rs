@@ -28,6 +28,9 @@ pub struct Manifest {
     pub version: u64,
     /// The moment at which each partition was read.
     pub partitions: Vec<PartitionPoint>,
+    /// Partitions that could not be read, or only in part.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_partitions: Vec<u32>,
     /// All ranges with records, in order.
     pub ranges: Vec<RangeEntry>,
 }
@@ -96,6 +99,7 @@ impl Manifest {
             content: ContentDigest::default(),
             version: 0,
             partitions: Vec::new(),
+            missing_partitions: Vec::new(),
             ranges: Vec::new(),
         }
     }

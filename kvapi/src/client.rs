@@ -39,6 +39,7 @@ use placement::{Epoch, PartitionId};
 
 use crate::claim::Claim;
 use crate::headers::{Consistency, Precondition, ReadCondition};
+use crate::history::History;
 use crate::ttl::Ttl;
 
 pub use contents::Contents;
@@ -206,6 +207,7 @@ pub struct WriteAnswer {
 pub struct Client {
     shared: Arc<Shared>,
     claim: Option<Claim>,
+    pinned: Option<History>,
 }
 
 #[derive(Debug)]
@@ -248,13 +250,30 @@ impl Client {
             refreshing: AtomicBool::new(false),
             are_writes_remembered: AtomicBool::new(true),
         };
-        Self { shared: Arc::new(shared), claim: None }
+        Self { shared: Arc::new(shared), claim: None, pinned: None }
     }
 
     /// A handle whose writes are refused once this claim does not hold any more.
     #[must_use]
     pub fn with_claim(&self, claim: Claim) -> Self {
         Self { claim: Some(claim), ..self.clone() }
+    }
+
+    /// A handle whose requests only this cluster and history execute. Others return [`ProblemCode::Conflict`].
+    ///
+    /// [`ProblemCode::Conflict`]: crate::ProblemCode::Conflict
+    #[must_use]
+    pub fn pinned_to(&self, history: History) -> Self {
+        Self { pinned: Some(history), ..self.clone() }
+    }
+
+    /// The cluster and history that this handle is pinned to.
+    pub fn pinned(&self) -> Option<History> {
+        self.pinned
+    }
+
+    fn add_pin(&self, headers: &mut http::HeaderMap) {
+        headers.extend(self.pinned.map(|history| (crate::history::KV_CLUSTER, history.header())));
     }
 
     /// The endpoints it was made with.

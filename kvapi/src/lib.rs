@@ -16,6 +16,7 @@ pub mod client;
 pub mod compaction;
 pub mod contents;
 pub mod headers;
+pub mod history;
 pub mod hot_keys;
 pub mod kv;
 pub mod moment;

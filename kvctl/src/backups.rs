@@ -15,15 +15,10 @@ pub mod verify;
 use std::collections::HashMap;
 
 use backup::Manifest;
-use kvapi::moment::utc;
+use backup::layout::{CHUNKS, MANIFESTS, chunk_path, manifest_path};
 
 use crate::exit::{Exit, Failure};
 use target::Target;
-
-/// Where manifests are. Without its manifest a backup does not exist.
-const MANIFESTS: &str = "backups";
-/// Where chunks are.
-const CHUNKS: &str = "chunks";
 
 /// The lengths of the chunks in a target, by their names.
 #[derive(Debug)]
@@ -102,21 +97,6 @@ pub async fn one(target: &Target, name: Option<&str>) -> Result<(String, Manifes
     Ok((newest, manifest))
 }
 
-fn manifest_path(name: &str) -> String {
-    format!("{MANIFESTS}/{name}.json")
-}
-
-fn chunk_path(id: backup::ChunkId) -> String {
-    let id = id.to_string();
-    // A folder with a million files is slow to work with.
-    format!("{CHUNKS}/{}/{id}", &id[..2])
-}
-
-/// A time as it stands in names, such as `20260131T235959Z`.
-fn compact(unix_ms: u64) -> String {
-    utc(unix_ms).replace(['-', ':'], "")
-}
-
 /// What time it is, in unix milliseconds.
 pub fn now_ms() -> u64 {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
@@ -132,8 +112,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let target = Target::open(folder.path()).unwrap();
         for began_ms in 0..8 {
-            let (checksum, bytes) = Manifest::new("c".to_owned(), began_ms).encode();
-            let name = format!("{}-c-{checksum}", compact(began_ms));
+            let manifest = Manifest::new("c".to_owned(), began_ms);
+            let (name, bytes) =
+                backup::layout::name_and_bytes(&manifest, &kvapi::moment::utc(began_ms));
             target.write(&manifest_path(&name), bytes.into()).await.unwrap();
             assert_eq!(one(&target, None).await.unwrap().0, name);
         }

@@ -288,6 +288,18 @@ impl Credentials {
         self.root.join(name)
     }
 
+    /// The nodes whose directories here name another first token than `admin.token`. A new cluster of them would accept
+    /// that token, which may have leaked.
+    pub fn nodes_with_another_token(&self) -> Result<Vec<NodeName>, Failure> {
+        let token = self.admin_token()?.and_then(|token| Token::parse(token.trim()));
+        let (Some(token), Ok(nodes)) = (token, self.nodes()) else { return Ok(Vec::new()) };
+        let is_other = |name: &NodeName| {
+            let fingerprint = Self::at(&self.of_node(name.as_str())).read(ADMIN_FINGERPRINT);
+            fingerprint.is_ok_and(|it| it.trim() != token.fingerprint())
+        };
+        Ok(nodes.into_iter().map(|node| node.name).filter(is_other).collect())
+    }
+
     fn nodes(&self) -> Result<Vec<NodeSpec>, Failure> {
         let text = self.read(NODES)?;
         let broken =
@@ -501,6 +513,21 @@ mod tests {
         let endpoints: Vec<String> =
             made.endpoints().expect("readable").iter().map(ToString::to_string).collect();
         assert_eq!(endpoints, ["https://h1:7400", "https://h2:7400", "https://h3:7500"]);
+    }
+
+    #[test]
+    fn nodes_name_a_replaced_admin_token_until_they_are_renewed() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let made =
+            Credentials::create(&directory.path().join("creds"), &[node("n1=h1"), node("n2=h2")])
+                .expect("made");
+        let outdated = || made.nodes_with_another_token().expect("readable").len();
+        assert_eq!(outdated(), 0);
+        let replacement = Token::new(rand::random(), rand::random()).reveal();
+        made.write(ADMIN_TOKEN, replacement.as_bytes(), true).expect("written");
+        assert_eq!(outdated(), 2);
+        made.renew(&[]).expect("renewed");
+        assert_eq!(outdated(), 0);
     }
 
     #[test]

@@ -14,6 +14,7 @@ pub mod exit;
 mod globals;
 mod input;
 pub mod interrupts;
+mod listing;
 mod mirror;
 mod output;
 mod probe;

@@ -21,6 +21,7 @@ use std::pin::pin;
 
 use kvapi::Client;
 
+use crate::backups::now_ms;
 use crate::backups::restore::{VERSIONS_SINCE, encoded};
 use crate::backups::source::Source;
 use crate::exit::{Exit, Failure};
@@ -44,6 +45,11 @@ impl Side {
     fn client(&self) -> &Client {
         &self.source.client
     }
+
+    /// How many times its partitions were recovered; unknown if its nodes are too old to report that.
+    fn recoveries(&self) -> Option<u64> {
+        self.client().pinned()?.recoveries
+    }
 }
 
 /// Two clusters, one of which becomes like the other.
@@ -55,6 +61,8 @@ pub struct Mirror {
     pub to: Side,
     /// Tells this process from others that have mirrored there, or will.
     pub run: u64,
+    /// Whether the operator accepts that the source has been recovered.
+    pub after_recovery: bool,
 }
 
 /// Why it does not go on as it did.
@@ -95,7 +103,7 @@ impl Mirror {
         &self,
         then: impl AsyncFn(&Changes, &mut Claim, &mut Lag) -> Result<T, Stop>,
     ) -> Result<T, Failure> {
-        let mut claim = Claim::take(&self.from, &self.to, self.run).await?;
+        let mut claim = Claim::take(self).await?;
         loop {
             let followed = async {
                 let changes = Changes::listen(self.from.client(), claim.token()).await?;
@@ -109,8 +117,16 @@ impl Mirror {
             let followed = followed.await;
             match followed {
                 Ok(done) => return Ok(done),
+                Err(Stop::Failed(failure))
+                    if failure.exit == Exit::Conflict && failure.hint.is_none() =>
+                {
+                    return Err(failure.with_hint(
+                        "run the command again: it checks both clusters and says what to do",
+                    ));
+                }
                 Err(Stop::Failed(failure)) => return Err(failure),
                 Err(Stop::Missed) => {
+                    claim.check_source(&self.from).await?;
                     let name = &self.from.name;
                     output::note(&format!(
                         "more has changed than {name} remembers: both clusters are compared again"
@@ -169,6 +185,8 @@ impl Mirror {
         let snapshots = self.from.source.snapshots(0).await?;
         let newest = snapshots.iter().map(|contents| contents.head.version).max();
         let above = newest.unwrap_or_default().saturating_add(VERSIONS_SINCE);
+        // As a restore does, so that the versions of an earlier destination are not repeated either.
+        let above = above.max(now_ms().saturating_mul(1000));
         Ok(self.writer().restore(above, encoded(&[])).await?)
     }
 }

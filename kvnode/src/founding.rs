@@ -20,6 +20,7 @@ use tokio::time::timeout;
 use crate::clock;
 use crate::core_handle::CoreHandle;
 use crate::identity::LocalNode;
+use crate::seeds::{SeedInCluster, Seeds};
 use crate::transport::{Identity, PeerAnswer, PeerRefusal, PeerRequest, Peers};
 use storage::{AcceptError, Database, store_failed};
 
@@ -145,6 +146,11 @@ pub enum InitError {
         /// The cluster.
         cluster: ClusterId,
     },
+    /// A new cluster would take the addresses of an existing one; nothing was changed.
+    #[error(
+        "{0}; nothing was changed. To create a separate cluster, restart the nodes without this seed"
+    )]
+    Seed(SeedInCluster),
     /// A founder refused what the others accepted.
     #[error("{address} does not accept cluster {cluster}: {reason}")]
     Refused {
@@ -189,6 +195,7 @@ struct Candidate {
 pub(crate) async fn init(
     local: &LocalNode,
     peers: &Peers,
+    seeds: &Seeds,
     founders: Vec<String>,
     options: FoundingOptions,
 ) -> Result<Founded, InitError> {
@@ -209,7 +216,10 @@ pub(crate) async fn init(
     candidates.sort_by_key(|candidate| candidate.identity.registration.id);
     let accepted = candidates.iter().filter(|it| it.identity.cluster.is_some()).count();
     let (state, start) = match accepted {
-        0 => (new_state(&candidates, &options)?, FoundingStart::Fresh),
+        0 => match seeds.find_cluster().await {
+            Some(seed) => return Err(InitError::Seed(seed)),
+            None => (new_state(&candidates, &options)?, FoundingStart::Fresh),
+        },
         _ => {
             let state = accepted_founding(peers, &candidates).await?;
             let complete = accepted == candidates.len();
@@ -405,11 +415,12 @@ pub(crate) struct Acceptor {
     local: LocalNode,
     database: Database,
     core: CoreHandle,
+    seeds: Seeds,
 }
 
 impl Acceptor {
-    pub fn new(local: LocalNode, database: Database, core: CoreHandle) -> Self {
-        Self { local, database, core }
+    pub fn new(local: LocalNode, database: Database, core: CoreHandle, seeds: Seeds) -> Self {
+        Self { local, database, core, seeds }
     }
 
     /// Accepts a founding that names this node; durable on return.
@@ -425,6 +436,13 @@ impl Acceptor {
         }
         if state.revision != FOUNDING_REVISION {
             return Err(bad("this is not how a cluster begins"));
+        }
+        // The node that runs the bootstrap knows only its own seeds.
+        let is_other = |seed: &SeedInCluster| seed.cluster != state.cluster;
+        if self.seeds.last_found().as_ref().is_some_and(is_other)
+            && let Some(seed) = self.seeds.find_cluster().await.filter(is_other)
+        {
+            return Err(bad(&seed.to_string()));
         }
         self.accept(state).await
     }

@@ -40,6 +40,7 @@ mod reporter;
 pub mod router;
 pub mod scrub;
 pub mod security;
+pub mod seeds;
 pub mod service;
 pub mod spent;
 mod threads;

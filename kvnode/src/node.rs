@@ -43,6 +43,7 @@ use crate::report::NodeReport;
 use crate::reporter::{Reporter, ReporterParts};
 use crate::router::{Listings, LocalStore, Router, ServedCounters};
 use crate::security::Credentials;
+use crate::seeds::{SeedInCluster, Seeds};
 use crate::traffic::Traffic;
 use crate::transport::{Listener, Peers};
 use crate::view::ViewHandle;
@@ -146,6 +147,7 @@ pub struct Node {
     limiter: Limiter,
     traffic: Traffic,
     views: ViewSource,
+    seeds: Seeds,
     core: CoreHandle,
     groups: GroupTable,
     database: Database,
@@ -237,7 +239,8 @@ impl Node {
             closing: Arc::default(),
         };
         let router = Arc::new(Router::new(local.clone(), store, peers.clone()));
-        let acceptor = Acceptor::new(local.clone(), database.clone(), core.clone());
+        let seeds = Seeds::new(&config.seeds, &local.registration().peer_address, peers.clone());
+        let acceptor = Acceptor::new(local.clone(), database.clone(), core.clone(), seeds.clone());
         let (epochs, sightings) = epoch_watch();
         let reporter = Reporter::new(ReporterParts {
             local: local.clone(),
@@ -303,7 +306,7 @@ impl Node {
             peers: peers.clone(),
             router: Arc::clone(&router),
             acceptor,
-            seeds: config.seeds.clone(),
+            seeds: seeds.clone(),
             state,
             unreadable: Lasting::default(),
             alarms: alarms.clone(),
@@ -358,6 +361,7 @@ impl Node {
             traffic,
             router,
             views,
+            seeds,
             _end: EndOnDrop(core.clone()),
             core,
             groups,
@@ -492,6 +496,12 @@ impl Node {
         self.views.ask_seeds().await
     }
 
+    /// A seed that belonged to a cluster when this node last tried to register.
+    #[must_use]
+    pub fn seed_in_cluster(&self) -> Option<SeedInCluster> {
+        self.seeds.last_found()
+    }
+
     /// What this node tells of itself.
     pub async fn own_report(&self) -> NodeReport {
         self.reporter.own().await
@@ -518,7 +528,7 @@ impl Node {
         founders: Vec<String>,
         options: FoundingOptions,
     ) -> Result<Founded, InitError> {
-        founding::init(&self.local, &self.peers, founders, options).await
+        founding::init(&self.local, &self.peers, &self.seeds, founders, options).await
     }
 
     /// Gives every leadership away, makes everything durable and stops, within ten seconds.

@@ -13,6 +13,7 @@ use crate::founding::Acceptor;
 use crate::identity::LocalNode;
 use crate::lasting::Lasting;
 use crate::router::Router;
+use crate::seeds::Seeds;
 use crate::transport::{AddressCallError, PeerAnswer, PeerRefusal, PeerRequest, Peers};
 use crate::view::View;
 
@@ -86,8 +87,7 @@ pub(crate) struct Registrar {
     pub peers: Peers,
     pub router: Arc<Router>,
     pub acceptor: Acceptor,
-    /// Peer addresses of nodes that may know the cluster.
-    pub seeds: Vec<String>,
+    pub seeds: Seeds,
     pub state: watch::Sender<RegistrationState>,
     /// Seeds whose clusters this version cannot join.
     pub unreadable: Lasting<String>,
@@ -144,7 +144,7 @@ impl Registrar {
     fn standing(&self, was_member: bool) -> RegistrationState {
         let local = &self.local;
         local.view().with(|view| match view {
-            None if self.seeds.is_empty() => RegistrationState::Waiting,
+            None if self.seeds.addresses().is_empty() => RegistrationState::Waiting,
             None => RegistrationState::Asking,
             Some(view) => {
                 if let Some(departure) = view.state.departed.get(&local.id())
@@ -228,12 +228,11 @@ impl Registrar {
                 Err(error) => tracing::debug!(%error, "could not register"),
             }
         }
-        self.ask_seeds().await
+        tokio::join!(self.ask_seeds(), self.seeds.find_cluster()).0
     }
 
     async fn ask_seeds(&self) -> RegistrationState {
-        let own = &self.local.registration().peer_address;
-        for seed in self.seeds.iter().filter(|seed| *seed != own) {
+        for seed in self.seeds.addresses() {
             let request = PeerRequest::Register(self.local.registration().clone());
             let deadline = Instant::now() + ATTEMPT_TIMEOUT;
             match self.peers.call_address(seed, request, deadline).await {

@@ -27,6 +27,7 @@ use crate::hot_keys::HottestKeys;
 use crate::listing::KeyRange;
 use crate::report::NodeReport;
 use crate::router::{Consistency, KeyPage, Located, RequestError, RequestOptions, Served};
+use crate::seeds::SeedInCluster;
 use crate::traffic::Lately;
 use crate::view::{View, ViewHandle};
 use crate::watch::{Interest, Position, WatchError, Watching};
@@ -112,11 +113,12 @@ pub trait Service: Debug + Send + Sync + 'static {
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>>;
 
-    /// Lists keys with their records, until the deadline at most.
+    /// Lists keys with their records, but not those of the `skipped` partitions, until the deadline at most.
     fn list(
         &self,
         range: KeyRange,
         order: ScanOrder,
+        skipped: BTreeSet<PartitionId>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<KeyPage, RequestError>>;
 
@@ -168,6 +170,11 @@ pub trait Service: Debug + Send + Sync + 'static {
 
     /// The nodes that answer at the addresses of the seeds.
     fn nodes_at_seeds(&self) -> BoxFuture<'_, BTreeSet<NodeId>>;
+
+    /// A seed that belonged to a cluster when this node last tried to register.
+    fn seed_in_cluster(&self) -> Option<SeedInCluster> {
+        None
+    }
 
     /// Has group 0, which has lost its majority, go on from this node alone; `gone` are given up.
     fn recover_group0(

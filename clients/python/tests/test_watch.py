@@ -77,3 +77,11 @@ def test_a_watch_that_cannot_begin_fails_and_one_that_has_begun_waits() -> None:
     network = Network([STREAM, event("progress", token="t1"), END, *outage, STREAM, put("a", 1)])
     assert network.run(watcher(network).next()) == Event("put", b"a", 1)
     assert network.time > 60.0
+
+
+def test_a_watch_asks_for_the_cluster_that_responded_first() -> None:
+    first = Stream(None, {"kv-cluster": "c1.0"})
+    network = Network([first, event("progress", token="t1"), END, STREAM, put("a", 1)])
+    network.run(watcher(network).next())
+    listens = [effect for effect in network.asked if isinstance(effect, Listen)]
+    assert [it.request.headers.get("KV-Cluster") for it in listens] == [None, "c1"]

@@ -26,6 +26,7 @@ mod expiring;
 mod full_disk;
 mod garbage;
 mod hanging;
+mod histories;
 mod hot_keys;
 mod kill_matrix;
 mod larger_than_memory;

@@ -138,6 +138,7 @@ impl Client {
             let pool = self.shared.pool(&choice.authority)?;
             let mut request = bind(call, &choice, routes.as_deref(), progress.patience());
             request.headers_mut().extend(self.claim.map(|claim| (KV_CLAIM, claim.header())));
+            self.add_pin(request.headers_mut());
             let deadline = match call.effect {
                 Effect::Read | Effect::Once => {
                     progress.attempt_deadline(self.attempt_timeout(call))

@@ -58,6 +58,7 @@ impl Client {
         }
         *request.uri_mut() = uri(&path)?;
         pool.address(request.headers_mut());
+        self.add_pin(request.headers_mut());
         // The node says why it cannot before its answer would be missed.
         let patience = u64::try_from(options.deadline.as_millis() * 9 / 10).unwrap_or(u64::MAX);
         request.headers_mut().insert(KV_TIMEOUT_MS, HeaderValue::from(patience.max(1)));

@@ -26,6 +26,7 @@ use crate::headers::{
     CONTENT_TYPE_DEFAULT, Consistency, KV_CONSISTENCY, KV_EXPIRES_AT, KV_PARTITION, KV_SERVED_BY,
     KV_STALENESS_MS, ReadCondition, parse_etag,
 };
+use crate::history::History;
 use crate::kv::{LocateAnswer, RingDocument};
 use crate::paths::{KEY_BYTES_MAX, KeyPathError, kv_path, locate_path};
 
@@ -174,6 +175,23 @@ impl Client {
         self.json(Method::GET, RING_HISTORY_PATH, Target::Any, None::<&()>).await
     }
 
+    /// A handle that is [pinned](Client::pinned_to) to the cluster and history that respond now. It is not pinned if the
+    /// node is too old to name them.
+    pub async fn pin(&self) -> Result<Self, ClientError> {
+        let call = Call {
+            method: Method::GET,
+            uri: Uri::from_static(RING_PATH),
+            headers: HeaderMap::new(),
+            body: Bytes::new(),
+            effect: Effect::Read,
+            target: Target::Any,
+            learns_leader: false,
+            avoided: Vec::new(),
+        };
+        let pinned = History::of_response(self.call(&call).await?.headers());
+        Ok(Self { pinned, ..self.clone() })
+    }
+
     /// Fetches the ring, verifies it and routes by it from now on. Each node is asked once; an
     /// older ring than the one at hand is ignored, a contradicting one refused.
     pub async fn refresh(&self) -> Result<Arc<RouteTable>, ClientError> {
@@ -232,6 +250,7 @@ impl Client {
         let pool = self.shared.pool(authority)?;
         let mut request = Request::new(Bytes::new());
         *request.uri_mut() = Uri::from_static(RING_PATH);
+        self.add_pin(request.headers_mut());
         let connect_timeout = self.shared.options.connect_timeout;
         match exchange(&pool, &request, connect_timeout, deadline).await {
             Exchange::Answered(answer) if answer.status() == StatusCode::OK => parse(&answer),

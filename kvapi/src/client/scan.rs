@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
+use placement::PartitionId;
 
 use super::{Client, ClientError};
 use crate::batch::decode_base64;
@@ -70,6 +71,15 @@ impl Client {
 
     /// Lists one page, and says after which key the next one begins.
     pub async fn scan_page(&self, options: &ScanOptions) -> Result<Page, ClientError> {
+        self.scan_page_without(options, &[]).await
+    }
+
+    /// As [`Client::scan_page`], without the keys of these partitions. Use it to list the rest while they are unavailable.
+    pub async fn scan_page_without(
+        &self,
+        options: &ScanOptions,
+        skipped: &[PartitionId],
+    ) -> Result<Page, ClientError> {
         let mut path = format!("{SCAN_PATH}?limit={}", options.page_keys);
         if !options.prefix.is_empty() {
             path.push_str(&format!("&prefix_b64={}", encode_key64(&options.prefix)));
@@ -82,6 +92,10 @@ impl Client {
         }
         if options.order == ScanOrder::Partition {
             path.push_str("&order=partition");
+        }
+        if !skipped.is_empty() {
+            let numbers: Vec<String> = skipped.iter().map(ToString::to_string).collect();
+            path.push_str(&format!("&skip_partitions={}", numbers.join(",")));
         }
         let ScanPage { items, next, next_b64 } = self.ask(&path).await?;
         let unreadable = || ClientError::Unexpected {

@@ -17,6 +17,7 @@ use super::operations::uri;
 use super::pool::Connection;
 use super::scan::bytes_of;
 use super::{Client, ClientError, ListedKey, ScanOptions};
+use crate::history::History;
 use crate::paths::encode_key64;
 use crate::problem::{Problem, ProblemCode, Retry};
 use crate::watch::{EventKind, KeyChange, Progress, WATCH_PATH};
@@ -113,7 +114,7 @@ enum Opened {
 
 impl Client {
     /// Watches keys. What happens to each of them comes in order and once, also while nodes come and go. An error ends the
-    /// stream: the first node asked refused for good, or none answered.
+    /// stream: a node rejected the watch permanently, none responded at the start, or another cluster has taken the addresses.
     pub fn watch(
         &self,
         options: WatchOptions,
@@ -153,6 +154,9 @@ impl Watcher {
                         let listing = self.listing.take();
                         self.listing = next
                             .and_then(|after| Some(ScanOptions { after: Some(after), ..listing? }));
+                    }
+                    Err(ClientError::Problem(problem)) if problem.code == ProblemCode::Conflict => {
+                        return Err(ClientError::Problem(problem));
                     }
                     // The nodes may be away for longer than one call lasts.
                     Err(_) => self.wait().await,
@@ -264,6 +268,7 @@ impl Watcher {
             let mut request = Request::new(Full::new(call.body));
             (*request.method_mut(), *request.uri_mut()) = (call.method, call.uri);
             pool.address(request.headers_mut());
+            self.client.add_pin(request.headers_mut());
             let answer = connection.send_request(request).await;
             Ok::<_, String>((answer.map_err(|error| error.to_string())?, connection))
         };
@@ -273,6 +278,12 @@ impl Watcher {
             Err(_) => return Ok(Opened::Unreachable("no answer in time".to_owned())),
         };
         let (head, body) = answer.into_parts();
+        if matches!(head.status, StatusCode::OK | StatusCode::GONE) {
+            // Only the cluster: after a recovery, the watch restarts with a listing.
+            let cluster =
+                History::of_response(&head.headers).map(|it| History::new(it.cluster, None));
+            self.client.pinned = self.client.pinned.or(cluster);
+        }
         if head.status == StatusCode::OK {
             return Ok(Opened::Events(Events {
                 body,

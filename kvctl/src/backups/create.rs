@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use backup::layout::{RANGE_BYTES_MAX, name_and_bytes};
 use backup::{Cutter, Manifest, PartitionPoint, RangeContent};
 use futures_util::{StreamExt, stream};
 use kvapi::claim::MIRROR_KEY;
@@ -12,18 +13,14 @@ use tokio::task::JoinHandle;
 use super::ranges::{self, WrittenRange};
 use super::restore::refuse_unfinished_restore;
 use super::running::{Running, Work};
-use super::source::{Fetched, Source};
+use super::source::{Fetched, Source, Unread};
 use super::target::Target;
-use super::{Chunks, compact, load, manifest_path, names, now_ms};
+use super::{Chunks, load, manifest_path, names, now_ms};
 use crate::exit::{Exit, Failure};
 use crate::interrupts::unless_interrupted;
 use crate::output;
 use crate::progress::Progress;
 
-/// Bytes of records in a range, before they are packed.
-const RANGE_BYTES_MAX: usize = 4 << 20;
-/// How much of the cluster's id stands in the names of its backups.
-const CLUSTER_CHARACTERS: usize = 8;
 /// Partitions that are read at a time.
 const READ_AT_ONCE: usize = 4;
 /// Ranges that are packed and written at a time.
@@ -40,8 +37,19 @@ pub struct Created {
     pub written: u64,
 }
 
-/// Backs a cluster up. `is_full` uses nothing of earlier backups.
-pub async fn create(source: Source, target: &Target, is_full: bool) -> Result<Created, Failure> {
+/// How a backup is made.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// Use nothing of earlier backups.
+    pub is_full: bool,
+    /// Leave out partitions of which no replica can be read.
+    pub is_partial: bool,
+}
+
+/// Backs a cluster up.
+pub async fn create(source: Source, target: &Target, options: Options) -> Result<Created, Failure> {
+    let Options { is_full, is_partial } = options;
+    let source = source.pin().await?;
     let partitions = source.partitions().await?;
     match refuse_incomplete(&source.client).await {
         // Nobody knows, and what is left is wanted all the same.
@@ -58,12 +66,21 @@ pub async fn create(source: Source, target: &Target, is_full: bool) -> Result<Cr
         let read =
             partitions.iter().map(|partition| tokio::spawn(source.clone().fetch(*partition)));
         let mut read = std::pin::pin!(stream::iter(read).buffered(READ_AT_ONCE));
-        while let Some(fetched) = read.next().await {
-            let fetched = fetched.map_err(|interrupted| {
-                Failure::new(Exit::CheckFailed, interrupted.to_string())
-            })??;
-            let Fetched { head, may_be_old, records } = fetched;
-            let partition = u32::try_from(manifest.partitions.len()).expect("a few thousand");
+        let mut numbers = 0_u32..;
+        while let Some((fetched, partition)) = read.next().await.zip(numbers.next()) {
+            let fetched = fetched
+                .map_err(|interrupted| Failure::new(Exit::CheckFailed, interrupted.to_string()))?;
+            let Fetched { head, may_be_old, records } = match fetched {
+                Ok(fetched) => fetched,
+                Err(Unread::Partition(_)) if is_partial => {
+                    manifest.missing_partitions.push(partition);
+                    continue;
+                }
+                Err(Unread::Partition(failure)) => {
+                    return Err(failure.with_hint("check `kvctl status`; --stale accepts a replica without a leader, and --partial skips partitions that have none"));
+                }
+                Err(unread) => return Err(unread.into()),
+            };
             if !manifest.cluster.is_empty() && manifest.cluster != head.cluster {
                 let message = "the endpoints belong to different clusters";
                 return Err(Failure::usage(message));
@@ -89,7 +106,11 @@ pub async fn create(source: Source, target: &Target, is_full: bool) -> Result<Cr
                     ranges.write(range, &mut manifest, &mut written).await?;
                 }
             }
-            progress.set(manifest.partitions.len());
+            progress.set(partition + 1);
+        }
+        if manifest.partitions.is_empty() {
+            return Err(Failure::new(Exit::Unreachable, "no partition can be read")
+                .with_hint("kvctl status"));
         }
         if let Some(range) = cutter.finish() {
             ranges.write(range, &mut manifest, &mut written).await?;
@@ -191,10 +212,7 @@ async fn publish(
     running: &Running,
     manifest: &Manifest,
 ) -> Result<String, Failure> {
-    let (checksum, bytes) = manifest.encode();
-    // So that a name tells whose backup it is, and when it was made.
-    let cluster: String = manifest.cluster.chars().take(CLUSTER_CHARACTERS).collect();
-    let name = format!("{}-{cluster}-{checksum}", compact(manifest.began_ms));
+    let (name, bytes) = name_and_bytes(manifest, &output::utc(manifest.began_ms));
     let path = manifest_path(&name);
     target.write(&path, bytes.into()).await?;
     // Whoever deletes chunks looks for notes first and for manifests then: who still has a note was seen.

@@ -68,13 +68,13 @@ async fn sweep(
         })?;
         let chunks = manifest.ranges.iter().flat_map(|range| &range.chunks);
         let chunks = chunks.map(|chunk| chunk.id).collect();
-        let is_complete = there.missing(&manifest) == 0;
+        let is_complete = there.missing(&manifest) == 0 && manifest.missing_partitions.is_empty();
         let backup = Kept { name, made_at_ms: manifest.began_ms, chunks, is_complete };
         by_cluster.entry(manifest.cluster).or_default().push(backup);
     }
     let (mut pruned, mut needed) = (Pruned::default(), BTreeSet::new());
     for backups in by_cluster.into_values() {
-        // A backup that lacks chunks takes the place of none that has them all.
+        // A backup that lacks chunks or partitions never displaces a complete one.
         let mut kept = chosen(retention, backups.iter().collect());
         kept.extend(chosen(retention, backups.iter().filter(|it| it.is_complete).collect()));
         for Kept { name, chunks, .. } in backups {

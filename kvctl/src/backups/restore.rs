@@ -19,7 +19,7 @@ use crate::exit::{Exit, Failure};
 use crate::output;
 use crate::progress::Progress;
 
-/// Versions after those of the backup that the lost cluster may have given out since.
+/// How many more versions a partition may issue while it is mirrored.
 pub const VERSIONS_SINCE: u64 = 1 << 32;
 /// Bytes of records that are sent at once, unless a single one is longer.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
@@ -81,10 +81,11 @@ pub async fn refuse_unfinished_restore(client: &Client) -> Result<(), Failure> {
 /// Restores a backup into an empty cluster, or goes on with that.
 pub async fn restore(source: &Source, order: Order<'_>) -> Result<Restored, Failure> {
     let Order { target, name, manifest, skip_damaged } = order;
+    let source = &source.clone().pin().await?;
     let partitions = source.partitions().await?;
     let (mut at, is_resumed) = begin(&source.client, name).await?;
     let client = &source.client.with_claim(Claim { key: MARKER, run: at.run });
-    let above = manifest.version.saturating_add(VERSIONS_SINCE);
+    let above = version_floor(manifest, now_ms());
     client.restore(above, encoded(&[])).await?;
 
     let progress = Progress::new(manifest.ranges.len(), "ranges restored");
@@ -114,6 +115,19 @@ pub async fn restore(source: &Source, order: Order<'_>) -> Result<Restored, Fail
     let (content, damages, records_lost) = compare(source, order, &partitions, &mark).await?;
     client.delete(MARKER.as_bytes(), Precondition::None).await?;
     Ok(Restored { content, damages, records_lost, is_resumed })
+}
+
+/// A version above all that the backed-up cluster and earlier restores of it have issued: the time in microseconds. No
+/// partition issues a million versions a second, so versions fall behind the clock.
+fn version_floor(manifest: &Manifest, now_ms: u64) -> u64 {
+    match now_ms.saturating_mul(1000) {
+        now if now > manifest.version => now,
+        // The clock is wrong, or the backup is of a recent mirror.
+        _ => {
+            let age = now_ms.saturating_sub(manifest.began_ms).saturating_mul(1000);
+            manifest.version.saturating_add(VERSIONS_SINCE).saturating_add(age)
+        }
+    }
 }
 
 /// Marks the cluster, unless it has keys of its own. Returns how far it is, and whether somebody had begun.
@@ -290,4 +304,22 @@ async fn compare(
         ));
     }
     Ok((content, damages, records_lost))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_restore_of_a_backup_starts_above_the_versions_of_the_one_before() {
+        let began_ms = 1_800_000_000_000;
+        for version in [7, began_ms * 1000 + VERSIONS_SINCE] {
+            let mut manifest = Manifest::new("c".to_owned(), began_ms);
+            manifest.version = version;
+            let [first, second] =
+                [1000, 2000].map(|later| version_floor(&manifest, began_ms + later));
+            assert!(first > version + 999_999 && second > first + 999_999, "{first} {second}");
+            assert!(second < 1 << 53, "JavaScript clients would round it");
+        }
+    }
 }

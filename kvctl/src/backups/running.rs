@@ -9,8 +9,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 
+use super::now_ms;
 use super::target::Target;
-use super::{compact, now_ms};
 use crate::exit::{Exit, Failure};
 use crate::output;
 
@@ -60,7 +60,11 @@ impl Running {
     /// Begins to work in a target, unless somebody does what excludes it.
     pub async fn begin(target: &Target, work: Work) -> Result<Self, Failure> {
         let began_ms = now_ms();
-        let name = format!("{}-{:08x}", compact(began_ms), rand::random::<u32>());
+        let name = format!(
+            "{}-{:08x}",
+            output::utc(began_ms).replace(['-', ':'], ""),
+            rand::random::<u32>()
+        );
         let path = format!("{NOTES}/{name}");
         write(target, &path, work, began_ms).await?;
         let renewing = {

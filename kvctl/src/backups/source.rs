@@ -56,7 +56,33 @@ pub struct Fetched {
     pub records: Sorted,
 }
 
+/// Why a partition was not read.
+#[derive(Debug)]
+pub enum Unread {
+    /// No node could deliver it. Other partitions may be readable.
+    Partition(Failure),
+    /// The same would happen with any partition.
+    Any(Failure),
+}
+
+impl From<Failure> for Unread {
+    fn from(failure: Failure) -> Self {
+        Self::Any(failure)
+    }
+}
+
+impl From<Unread> for Failure {
+    fn from((Unread::Partition(failure) | Unread::Any(failure)): Unread) -> Self {
+        failure
+    }
+}
+
 impl Source {
+    /// The same cluster, which may neither be replaced nor recovered from now on.
+    pub async fn pin(self) -> Result<Self, Failure> {
+        Ok(Self { client: self.client.pin().await?, ..self })
+    }
+
     /// Connects to a cluster and learns its ring.
     pub async fn partitions(&self) -> Result<Vec<PartitionId>, Failure> {
         let routes = self.client.refresh().await?;
@@ -64,7 +90,7 @@ impl Source {
     }
 
     /// Reads all records of a partition.
-    pub async fn fetch(self, partition: PartitionId) -> Result<Fetched, Failure> {
+    pub async fn fetch(self, partition: PartitionId) -> Result<Fetched, Unread> {
         let params = self.params(partition);
         let sorter = || Sorter::new(SORTED_BYTES_MAX, self.temporary.clone());
         let (head, _, sorter, may_be_old) = self.read(params, sorter, take).await?;
@@ -96,7 +122,7 @@ impl Source {
                     Err(error) => last = Some(more_telling(last, error)),
                 }
             }
-            let failure = last.map_or_else(no_node, Failure::from);
+            let failure = why_unread(last);
             Err(missing(partition, failure))
         });
         stream::iter(taken).buffered(SNAPSHOTS_AT_ONCE).try_collect().await
@@ -148,7 +174,7 @@ impl Source {
         params: ContentsParams,
         begin: impl Fn() -> T,
         take: impl Fn(&mut T, Item) -> std::io::Result<()>,
-    ) -> Result<(PartitionHead, ContentDigest, T, bool), Failure> {
+    ) -> Result<(PartitionHead, ContentDigest, T, bool), Unread> {
         let give_up = Instant::now() + self.patience;
         if self.lost.get().is_some_and(|lost| lost.contains(&params.partition)) {
             return self.read_stale(params, begin, take).await;
@@ -163,14 +189,17 @@ impl Source {
                 };
                 match read {
                     Ok((head, content, taken)) => return Ok((head, content, taken, false)),
-                    Err(error) if is_final(&error) => return Err(error.into()),
+                    Err(error) if is_final(&error) => return Err(Unread::Any(error.into())),
                     Err(error) => last = Some(more_telling(last, error)),
                 }
             }
+            if let Some(error) = last.take_if(|error| is_other_history(error)) {
+                return Err(Unread::Any(error.into()));
+            }
             if Instant::now() >= give_up {
-                let failure = last.map_or_else(no_node, Failure::from);
+                let failure = why_unread(last);
                 if !self.stale {
-                    return Err(missing(params.partition, failure));
+                    return Err(Unread::Partition(missing(params.partition, failure)));
                 }
                 if let Ok(status) = self.client.status().await {
                     let _ = self.lost.set(status.availability.without_majority);
@@ -189,7 +218,7 @@ impl Source {
         params: ContentsParams,
         begin: impl Fn() -> T,
         take: impl Fn(&mut T, Item) -> std::io::Result<()>,
-    ) -> Result<(PartitionHead, ContentDigest, T, bool), Failure> {
+    ) -> Result<(PartitionHead, ContentDigest, T, bool), Unread> {
         let params = ContentsParams { stale: true, ..params };
         let (mut newest, mut last): (Option<Contents>, _) = (None, None);
         for address in self.addresses(params.partition) {
@@ -206,9 +235,9 @@ impl Source {
                 Ok((head, content, taken)) => return Ok((head, content, taken, true)),
                 Err(error) => error.into(),
             },
-            None => last.map_or_else(no_node, Failure::from),
+            None => why_unread(last),
         };
-        Err(missing(params.partition, failure))
+        Err(Unread::Partition(missing(params.partition, failure)))
     }
 
     /// The outer error is this machine's, the inner one the node's.
@@ -295,8 +324,14 @@ fn take(sorter: &mut Sorter, item: Item) -> std::io::Result<()> {
     sorter.push(item)
 }
 
-fn no_node() -> Failure {
-    Failure::new(Exit::Unreachable, "no node is known")
+/// `error` is the most telling one of all nodes.
+fn why_unread(error: Option<ClientError>) -> Failure {
+    let has_no_replica =
+        |error: &ClientError| error.problem().is_some_and(|it| it.code == ProblemCode::NotLeader);
+    match error {
+        Some(error) if !has_no_replica(&error) => error.into(),
+        Some(_) | None => Failure::new(Exit::Unreachable, "no node has a replica of it"),
+    }
 }
 
 fn missing(partition: PartitionId, failure: Failure) -> Failure {
@@ -310,9 +345,14 @@ fn more_telling(earlier: Option<ClientError>, later: ClientError) -> ClientError
     let rank = |error: &ClientError| match error.problem() {
         Some(problem) if problem.code == ProblemCode::NotLeader => 0,
         None => 1,
-        Some(_) => 2,
+        Some(_) if is_other_history(error) => 2,
+        Some(_) => 3,
     };
     earlier.filter(|earlier| rank(earlier) > rank(&later)).unwrap_or(later)
+}
+
+fn is_other_history(error: &ClientError) -> bool {
+    error.problem().is_some_and(|problem| problem.code == ProblemCode::Conflict)
 }
 
 /// Whether no other node would say anything else, now or later.
@@ -325,7 +365,6 @@ fn is_final(error: &ClientError) -> bool {
                 | ProblemCode::TlsRequired
                 | ProblemCode::NoSuchPartition
                 | ProblemCode::MalformedRequest
-                | ProblemCode::ClusterNotInitialised
         ),
         ClientError::Argument { .. } | ClientError::Key(_) | ClientError::OtherHash { .. } => true,
         ClientError::Unknown { .. }

@@ -9,7 +9,7 @@ use backup::{ContentDigest, Manifest};
 use comfy_table::Cell;
 use serde::Serialize;
 
-use crate::backups::create::create;
+use crate::backups::create::{Options, create};
 use crate::backups::prune::{Pruned, prune};
 use crate::backups::running::{Note, notes};
 use crate::backups::source::Source;
@@ -20,6 +20,7 @@ use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::input::{parse_amount, parse_duration};
 use crate::interrupts::unless_interrupted;
+use crate::listing::warn_of_missing;
 use crate::output::{self, Format, bytes, count, entry, utc};
 
 /// Arguments of `backup`.
@@ -61,6 +62,9 @@ struct CreateArgs {
     /// Take what is left of partitions that have lost their leader; the newest writes may be missing.
     #[arg(long)]
     stale: bool,
+    /// Leave out partitions of which no replica can be read, and name them; implies --stale.
+    #[arg(long)]
+    partial: bool,
 }
 
 /// How a cluster is read.
@@ -139,6 +143,9 @@ struct Told {
     /// Partitions that may lack the newest writes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     stale_partitions: Vec<u32>,
+    /// Partitions whose keys are missing.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    missing_partitions: Vec<u32>,
 }
 
 impl Told {
@@ -152,15 +159,18 @@ impl Told {
             content: manifest.content,
             written,
             stale_partitions: old.map(|it| it.partition).collect(),
+            missing_partitions: manifest.missing_partitions.clone(),
         }
     }
 }
 
 async fn make(globals: &Globals, args: CreateArgs) -> Result<(), Failure> {
     let target = Target::open_or_make(&args.target)?;
-    let source = args.reading.source(globals, args.stale);
-    let created = create(source, &target, args.full).await?;
+    let source = args.reading.source(globals, args.stale || args.partial);
+    let created =
+        create(source, &target, Options { is_full: args.full, is_partial: args.partial }).await?;
     let told = Told::new(created.name, &created.manifest, Some(created.written));
+    warn_of_missing(&told.missing_partitions);
     if !told.stale_partitions.is_empty() {
         let partitions = count(told.stale_partitions.len() as u64, "partition");
         output::note(&format!(
@@ -216,6 +226,9 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
             Err(_) => Default::default(),
         };
         let in_words = match (&state, &loaded) {
+            (None, Ok(manifest)) if !manifest.missing_partitions.is_empty() => {
+                output::alarming("partial")
+            }
             (None, _) => Cell::new("complete"),
             (Some(missing), Ok(_)) => output::alarming(missing),
             // The reason would leave no room for the other columns; `verify` tells it.
@@ -265,6 +278,7 @@ async fn check(globals: &Globals, target: &Target, name: Option<String>) -> Resu
         let found = match backups::load(target, name).await? {
             Err(reason) => vec![reason],
             Ok(manifest) => {
+                warn_of_missing(&manifest.missing_partitions);
                 let verified = verify(target, &manifest, &mut known).await?;
                 let lost = verified.records_lost;
                 let affected = (lost > 0).then(|| format!("{lost} records affected"));

@@ -7,8 +7,8 @@ use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use futures_util::{StreamExt, pin_mut};
 use kvapi::batch::decode_base64;
+use kvapi::claim::{MIRROR_KEY, RESTORE_KEY};
 use kvapi::scan::ScanOrder;
 use kvapi::{ListedKey, ScanOptions, paths};
 use placement::{PartitionBits, key_hash};
@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::interrupts::unless_interrupted;
+use crate::listing::Listing;
 use crate::output;
 use crate::progress::Progress;
 
@@ -31,6 +32,9 @@ pub struct Args {
     /// Only keys that begin with this.
     #[arg(default_value = "")]
     prefix: OsString,
+    /// Leave out partitions that are unavailable, and name them. Such an export cannot be resumed.
+    #[arg(long)]
+    partial: bool,
 }
 
 /// A key on a line. Bytes that are no text are in base64.
@@ -94,7 +98,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if args.file.as_os_str() == "-" {
         let mut stdout = BufWriter::new(io::stdout().lock());
         let write = |line: &str, _| writeln!(stdout, "{line}");
-        each_line(globals, prefix, None, write, None)
+        each_line(list(globals, prefix, None, args.partial).await?, write, None)
             .await?
             .map_err(|error| Failure::of_stdout(&error))?;
         return stdout.flush().map_err(|error| Failure::of_stdout(&error));
@@ -105,7 +109,9 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         return Err(Failure::usage(message).with_hint("name another file, or delete this one"));
     }
     let ring = globals.client().ring().await?.snapshot;
-    let partial = partial_path(path, &ring.checksum().to_string(), &prefix);
+    // An export that has skipped partitions must not be continued as a complete one.
+    let kind = format!("{}{}", ring.checksum(), if args.partial { " partial" } else { "" });
+    let partial = partial_path(path, &kind, &prefix);
     let failed = |error: io::Error| {
         Failure::new(Exit::CheckFailed, format!("cannot write {}: {error}", partial.display()))
             .with_hint("run it again to go on")
@@ -114,6 +120,10 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
         let message = format!("another export writes to {}", path.display());
         return Err(Failure::new(Exit::Conflict, message));
+    }
+    if args.partial {
+        // Which partitions the last attempt skipped is not known.
+        file.set_len(0).map_err(failed)?;
     }
     let after = last_key(&partial).map_err(failed)?;
     if after.is_some() {
@@ -128,7 +138,11 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         }
         Ok(())
     };
-    let lines = each_line(globals, prefix, after, write, Some(ring.partition_bits()));
+    let lines = each_line(
+        list(globals, prefix, after, args.partial).await?,
+        write,
+        Some(ring.partition_bits()),
+    );
     let left = || {
         Failure::interrupted("not all keys are exported")
             .with_hint("the same command goes on where it was")
@@ -142,26 +156,40 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Shows a line for each key, with its number, and how far that is in these partitions. The outer error is the
-/// cluster's, the inner one that of `write`.
-async fn each_line(
+async fn list(
     globals: &Globals,
     prefix: Bytes,
     after: Option<Bytes>,
-    mut write: impl FnMut(&str, u64) -> io::Result<()>,
-    partitions: Option<PartitionBits>,
-) -> Result<io::Result<u64>, Failure> {
+    partial: bool,
+) -> Result<Listing, Failure> {
     // Partition by partition costs less, and the same key leads on in that order as well.
     let options =
         ScanOptions { prefix, after, order: ScanOrder::Partition, ..ScanOptions::default() };
-    let client = globals.client();
-    let keys = client.scan(options);
-    pin_mut!(keys);
+    Ok(Listing::begin(globals.client().pin().await?, options, partial).await)
+}
+
+/// Whether a key marks its cluster as an unfinished restore or mirror. It would mark any cluster that it is copied to.
+pub fn is_marker(key: &[u8]) -> bool {
+    [MIRROR_KEY, RESTORE_KEY].iter().any(|marker| marker.as_bytes() == key)
+}
+
+/// Shows a line for each key, with its number, and how far that is in these partitions. The outer error is the
+/// cluster's, the inner one that of `write`.
+async fn each_line(
+    mut keys: Listing,
+    mut write: impl FnMut(&str, u64) -> io::Result<()>,
+    partitions: Option<PartitionBits>,
+) -> Result<io::Result<u64>, Failure> {
     let progress =
         partitions.map(|bits| (bits, Progress::new(bits.count(), "partitions exported")));
     let mut count = 0;
-    while let Some(found) = keys.next().await {
-        let found = found?;
+    while let Some(found) = keys.next().await? {
+        if is_marker(&found.key) {
+            output::note(
+                "warning: a restore or mirror is still filling this cluster, so keys may be missing",
+            );
+            continue;
+        }
         if let Some((bits, progress)) = &progress {
             progress.set(bits.partition_of(key_hash(&found.key)).get());
         }
@@ -171,6 +199,7 @@ async fn each_line(
             return Ok(Err(error));
         }
     }
+    keys.warn_of_missing();
     Ok(Ok(count))
 }
 

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::backups::now_ms;
 use crate::bulk;
-use crate::commands::export::Line;
+use crate::commands::export::{Line, is_marker};
 use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::interrupts::unless_interrupted;
@@ -64,8 +64,11 @@ pub async fn run(globals: &Globals, Args { file, from_line }: Args) -> Result<()
                 }
                 let wrong = |reason| format!("line {number} of {name}: {reason}");
                 match parse(&line).map_err(|reason| Failure::usage(wrong(reason)))? {
-                    Some(op) => ops.push(op),
-                    None => expired += 1,
+                    Parsed::Put(op) => ops.push(*op),
+                    Parsed::Expired => expired += 1,
+                    Parsed::Marker => output::note(&format!(
+                        "line {number} is the marker of a restore or mirror, and is skipped"
+                    )),
                 }
             }
             bulk::execute(&client, ops).await?;
@@ -124,17 +127,30 @@ fn go_on(done: u64, failure: Failure) -> Failure {
     }
 }
 
-/// What a line asks for; none if it has expired.
-fn parse(line: &str) -> Result<Option<BatchOp>, String> {
+enum Parsed {
+    Put(Box<BatchOp>),
+    Expired,
+    Marker,
+}
+
+fn parse(line: &str) -> Result<Parsed, String> {
     let line: Line = serde_json::from_str(line).map_err(|error| error.to_string())?;
     let key = line.key_bytes().ok_or("it has neither `key` nor `key_b64`")?;
     kvapi::paths::decode_key64(&encode_key64(&key)).map_err(|error| error.to_string())?;
     let value = line.value_bytes().ok_or("it has neither `value` nor `value_b64`")?;
+    if is_marker(&key) {
+        return Ok(Parsed::Marker);
+    }
     let ttl = match line.expires_at_ms {
         None => None,
-        Some(at_ms) if at_ms <= now_ms() => return Ok(None),
+        Some(at_ms) if at_ms <= now_ms() => return Ok(Parsed::Expired),
         Some(at_ms) => Some(TtlField::Text(Ttl::Until(at_ms).to_string())),
     };
     let (value_b64, content_type) = (Some(encode_key64(&value)), line.content_type);
-    Ok(Some(BatchOp { value_b64, content_type, ttl, ..bulk::op(OpKind::Put, &key) }))
+    Ok(Parsed::Put(Box::new(BatchOp {
+        value_b64,
+        content_type,
+        ttl,
+        ..bulk::op(OpKind::Put, &key)
+    })))
 }

@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use kvapi::{Client, ClientError, InitRequest, RedundancyStatus};
 use placement::TokenPolicy;
 
+use crate::credentials::Credentials;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::output::{self, Format};
@@ -41,6 +42,9 @@ pub struct Args {
 
 /// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
+    if !args.if_needed {
+        check_first_token(globals)?;
+    }
     let client = globals.client();
     let founders = if args.founders.is_empty() { peers_at(globals).await? } else { args.founders };
     if founders.len() < usize::from(args.replication_factor) {
@@ -84,6 +88,22 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             output::text(&format!("cluster {id}, epoch {epoch}, nodes {}\n", names.join(" ")))
         }
     }
+}
+
+/// Fails if the new cluster would accept an admin token that has been replaced.
+fn check_first_token(globals: &Globals) -> Result<(), Failure> {
+    let Some(directory) = &globals.credentials else { return Ok(()) };
+    let nodes = Credentials::at(directory).nodes_with_another_token()?;
+    if nodes.is_empty() {
+        return Ok(());
+    }
+    let names: Vec<&str> = nodes.iter().map(|name| name.as_str()).collect();
+    let message = format!(
+        "the credentials of {} name an earlier admin token; no cluster was created",
+        names.join(", ")
+    );
+    Err(Failure::new(Exit::Conflict, message)
+        .with_hint("run `kvctl credentials renew`, and copy each directory to its node"))
 }
 
 /// Peer addresses of the nodes at these endpoints, all of which must answer.

@@ -24,6 +24,9 @@ pub struct Args {
     /// Once nothing is left to copy, have FROM refuse writes, so that applications can be switched to TO.
     #[arg(long)]
     cut_over: bool,
+    /// Continue although FROM was recovered from a lost majority. Writes that FROM has lost are removed from TO too.
+    #[arg(long)]
+    after_recovery: bool,
     #[command(flatten)]
     reading: Reading,
 }
@@ -43,13 +46,18 @@ struct Told<'a> {
 
 /// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
-    let Args { from, to, cut_over, reading } = args;
+    let Args { from, to, cut_over, after_recovery, reading } = args;
     let globals = Globals { timeout: globals.timeout.max(TIMEOUT_MIN), ..globals.clone() };
-    let side = |name: &str| {
-        let source = reading.source(&globals.of_cluster(name)?, false);
+    let side = async |name: &str| {
+        let source = reading.source(&globals.of_cluster(name)?, false).pin().await?;
         Ok::<_, Failure>(Side { name: name.to_owned(), source })
     };
-    let mirror = Mirror { from: side(&from)?, to: side(&to)?, run: rand::random() };
+    let mirror = Mirror {
+        from: side(&from).await?,
+        to: side(&to).await?,
+        run: rand::random(),
+        after_recovery,
+    };
     if !cut_over {
         return mirror.follow().await;
     }

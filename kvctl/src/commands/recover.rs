@@ -36,7 +36,7 @@ pub async fn run(globals: &Globals, Args { yes }: Args) -> Result<(), Failure> {
         globals.client().order(RECOVERY_PATH, &RecoveryRequest { gone }).await?;
     match globals.output {
         Format::Json => output::json(&answer),
-        Format::Table => output::text(&done(&answer)),
+        Format::Table => output::text(&done(&answer, &found)),
     }
 }
 
@@ -85,14 +85,46 @@ fn consequence(found: &RecoveryPreview) -> String {
     text
 }
 
-fn done(answer: &RecoveryAnswer) -> String {
+fn done(answer: &RecoveryAnswer, found: &RecoveryPreview) -> String {
     let RecoveryAnswer { partitions, without_copy, membership, gone: _ } = answer;
     let mut text = match membership {
         Some(_) => format!("recovered the membership and {partitions} partitions"),
         None => format!("recovered {partitions} partitions"),
     };
     if *without_copy > 0 {
-        text.push_str(&format!("; {without_copy} have no copy left and stay unavailable"));
+        let lost = found.partitions.iter().filter(|stuck| stuck.from.is_none());
+        let lost: Vec<String> = lost.map(|stuck| stuck.partition.to_string()).collect();
+        text.push_str(&format!(
+            "\nNo replica is left of {}: {}. To save the other keys, run `kvctl backup create DIR --partial` and restore \
+             that into a new cluster.",
+            output::count(u64::from(*without_copy), "partition"),
+            lost.join(", ")
+        ));
     }
-    text + "\nMissing copies are being restored: `kvctl status` shows how far that is.\n"
+    if *partitions > 0 || *without_copy == 0 {
+        text.push_str("\nMissing copies are being restored: `kvctl status` shows how far that is.");
+    }
+    text + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use kvapi::recovery::StuckPartition;
+    use placement::PartitionId;
+
+    use super::*;
+
+    #[test]
+    fn partitions_without_a_replica_are_named_with_the_way_out() {
+        let partitions = vec![StuckPartition { partition: PartitionId::new(9), from: None }];
+        let answer =
+            RecoveryAnswer { gone: Vec::new(), membership: None, partitions: 0, without_copy: 1 };
+        let text = done(&answer, &RecoveryPreview { partitions, ..RecoveryPreview::default() });
+        assert!(
+            text.contains("1 partition: 9.")
+                && text.contains("--partial")
+                && !text.contains("being restored"),
+            "{text}"
+        );
+    }
 }

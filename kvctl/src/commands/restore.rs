@@ -12,6 +12,7 @@ use crate::commands::backup::Reading;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::interrupts::unless_interrupted;
+use crate::listing::warn_of_missing;
 use crate::output::{self, Format, bytes, entry};
 
 /// A node may need this long for records that it stores: its disk has much to do.
@@ -39,6 +40,8 @@ struct Told<'a> {
     digest: String,
     records_lost: u64,
     is_resumed: bool,
+    #[serde(skip_serializing_if = "<[u32]>::is_empty")]
+    missing_partitions: &'a [u32],
 }
 
 /// Runs the command.
@@ -66,6 +69,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         digest: restored.content.sum.to_string(),
         records_lost: restored.records_lost,
         is_resumed: restored.is_resumed,
+        missing_partitions: &manifest.missing_partitions,
     };
     let compared = match restored.damages.is_empty() {
         true => "the cluster has what the backup has",
@@ -82,6 +86,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             .concat(),
         )?,
     }
+    output::note("Access tokens, rate limits and settings are not in a backup: create them again.");
+    warn_of_missing(&manifest.missing_partitions);
     if restored.damages.is_empty() {
         return Ok(());
     }

@@ -4,13 +4,13 @@ use std::ffi::OsString;
 use std::io::{self, BufWriter, Write as _};
 use std::os::unix::ffi::OsStringExt;
 
-use futures_util::{StreamExt, pin_mut};
 use kvapi::scan::{PAGE_KEYS_MAX, ScanOrder};
 use kvapi::{ListedKey, ScanOptions, paths};
 use serde::Serialize;
 
 use crate::exit::Failure;
 use crate::globals::Globals;
+use crate::listing::Listing;
 use crate::output::{Format, printable};
 
 /// Arguments of `scan`.
@@ -28,6 +28,9 @@ pub struct Args {
     /// List one partition after another, which is faster, instead of in the order of the keys.
     #[arg(long)]
     unordered: bool,
+    /// Leave out partitions that are unavailable, and name them.
+    #[arg(long)]
+    partial: bool,
 }
 
 /// A key as JSON; bytes as text where they are UTF-8, and always as base64url.
@@ -57,19 +60,19 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         page_keys: u32::try_from(limit).unwrap_or(PAGE_KEYS_MAX).clamp(1, PAGE_KEYS_MAX),
         ..ScanOptions::default()
     };
-    let client = globals.client();
-    let keys = client.scan(options).take(usize::try_from(limit).unwrap_or(usize::MAX));
-    pin_mut!(keys);
+    let mut keys = Listing::begin(globals.client(), options, args.partial).await;
     let mut stdout = BufWriter::new(io::stdout().lock());
-    while let Some(found) = keys.next().await {
-        let found = found?;
+    for _ in 0..limit {
+        let Some(found) = keys.next().await? else { break };
         let line = match globals.output {
             Format::Table => line(&found),
             Format::Json => serde_json::to_string(&document(&found)).expect("it has only text"),
         };
         writeln!(stdout, "{line}").map_err(|error| Failure::of_stdout(&error))?;
     }
-    stdout.flush().map_err(|error| Failure::of_stdout(&error))
+    stdout.flush().map_err(|error| Failure::of_stdout(&error))?;
+    keys.warn_of_missing();
+    Ok(())
 }
 
 fn line(found: &ListedKey) -> String {

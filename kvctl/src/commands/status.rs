@@ -49,7 +49,9 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     match client.status().await {
         Ok(status) if args.watch => watch::run(globals, client, status).await,
         Ok(status) => print(globals, &status),
-        Err(error) if error.is_not_initialised() => show_uninitialised(globals, &client).await,
+        Err(error) if error.is_not_initialised() => {
+            show_uninitialised(globals, &client, error.problem()).await
+        }
         Err(error) => Err(error.into()),
     }
 }
@@ -208,7 +210,11 @@ pub fn health_cell(status: &ClusterStatus, node: &NodeStatus) -> Cell {
     }
 }
 
-async fn show_uninitialised(globals: &Globals, client: &Client) -> Result<(), Failure> {
+async fn show_uninitialised(
+    globals: &Globals,
+    client: &Client,
+    problem: Option<&kvapi::Problem>,
+) -> Result<(), Failure> {
     let addresses: Vec<String> =
         client.endpoints().iter().map(|endpoint| endpoint.authority().to_string()).collect();
     let answers = survey::ask_all(globals, &addresses).await;
@@ -218,7 +224,16 @@ async fn show_uninitialised(globals: &Globals, client: &Client) -> Result<(), Fa
     let credentials = globals.credentials.as_ref();
     let credentials = credentials.map(|it| format!(" --credentials {}", it.display()));
     let credentials = credentials.unwrap_or_default();
-    let hint = format!("kvctl{credentials} init --endpoints {}", endpoints.join(","));
+    // A node gives other advice if its seed belongs to a cluster.
+    let advice = problem
+        .and_then(|it| Some((&it.detail, it.hint.as_ref().filter(|hint| *hint != "kvctl init")?)));
+    let (state, hint) = match advice {
+        Some((detail, hint)) => (detail.as_str(), hint.clone()),
+        None => (
+            "not initialised: no data can be read or written yet",
+            format!("kvctl{credentials} init --endpoints {}", endpoints.join(",")),
+        ),
+    };
     if globals.output == Format::Json {
         let nodes = addresses.iter().zip(&answers).map(|(address, it)| surveyed(address, it));
         let (nodes, hint) = (nodes.collect(), Some(hint.as_str()));
@@ -252,9 +267,7 @@ async fn show_uninitialised(globals: &Globals, client: &Client) -> Result<(), Fa
             &format!("restart {} with --seeds to join an existing cluster", alone.join(", ")),
         ),
     };
-    output::text(&format!(
-        "cluster      not initialised: no data can be read or written yet\n\n{nodes}\nnext step    {hint}\n{join}"
-    ))
+    output::text(&format!("cluster      {state}\n\n{nodes}\nnext step    {hint}\n{join}"))
 }
 
 fn surveyed<'a>(address: &'a str, answer: &'a Result<NodeInfo, String>) -> Surveyed<'a> {

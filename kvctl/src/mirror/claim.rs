@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvapi::{Client, GetOptions, Precondition, ProblemCode, PutOptions};
 use serde::{Deserialize, Serialize};
 
-use super::{Side, conflict};
+use super::{Mirror, Side, conflict};
 use crate::backups::restore::{refuse_keys, refuse_unfinished_restore};
 use crate::exit::Failure;
 
@@ -26,6 +26,11 @@ struct Mark {
     /// With this token the watch goes on; none as long as both were not compared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     token: Option<String>,
+    /// How many times the source and the destination had been recovered.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    source_recoveries: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    own_recoveries: Option<u64>,
 }
 
 /// The right to write to a mirror.
@@ -40,7 +45,9 @@ pub struct Claim {
 
 impl Claim {
     /// Takes a cluster that is empty, or a mirror of the same cluster already.
-    pub async fn take(from: &Side, to: &Side, run: u64) -> Result<Self, Failure> {
+    pub async fn take(mirror: &Mirror) -> Result<Self, Failure> {
+        let &Mirror { ref from, ref to, run, after_recovery } = mirror;
+        let (source_recoveries, own_recoveries) = (from.recoveries(), to.recoveries());
         let of = from.client().status().await?.cluster_id;
         if to.client().status().await?.cluster_id == of {
             return Err(Failure::usage(format!(
@@ -56,19 +63,54 @@ impl Claim {
         let (mark, precondition) = match found(to.client()).await? {
             Some((mark, _)) if mark.of != of => {
                 let message = format!("{} is a mirror of another cluster, {}", to.name, mark.of);
-                return Err(conflict(message).with_hint("mirror into a new cluster"));
+                return Err(conflict(message).with_hint(format!("mirror into a new cluster; if the old source is lost, run `kvctl del {KEY}` on the destination and use it instead")));
             }
-            Some((mark, version)) => (Mark { run, ..mark }, Precondition::Version(version)),
+            Some((mark, _))
+                if has_changed(mark.source_recoveries, source_recoveries) && !after_recovery =>
+            {
+                let message = format!(
+                    "{} was recovered from a lost majority, and may have lost writes that only {} still has",
+                    from.name, to.name
+                );
+                return Err(conflict(message).with_hint(
+                    "save the destination with `kvctl export`, then pass --after-recovery to make it match the source",
+                ));
+            }
+            Some((mark, version)) => {
+                // After a recovery on either side, all keys are compared again.
+                let is_stale = has_changed(mark.source_recoveries, source_recoveries)
+                    || has_changed(mark.own_recoveries, own_recoveries);
+                let token = mark.token.filter(|_| !is_stale);
+                (
+                    Mark { of, run, token, source_recoveries, own_recoveries },
+                    Precondition::Version(version),
+                )
+            }
             None => {
                 let hint = "if it was cut over already, nothing is left to do; else mirror into a new cluster";
                 refuse_keys(to.client(), hint).await?;
-                (Mark { of, run, token: None }, Precondition::Absent)
+                (
+                    Mark { of, run, token: None, source_recoveries, own_recoveries },
+                    Precondition::Absent,
+                )
             }
         };
         let (client, name) = (to.client().clone(), to.name.clone());
         let mut claim = Self { client, name, mark, version: 0, noted: Instant::now() };
         claim.put(precondition).await?;
         Ok(claim)
+    }
+
+    /// Fails if another cluster has taken the source's addresses. Older nodes do not reject requests for another cluster.
+    pub async fn check_source(&self, from: &Side) -> Result<(), Failure> {
+        let found = from.client().status().await?.cluster_id;
+        if found == self.mark.of {
+            return Ok(());
+        }
+        let (source, mirror, of) = (&from.name, &self.name, &self.mark.of);
+        Err(conflict(format!(
+            "{source} is now cluster {found}, but {mirror} is a mirror of cluster {of}"
+        )))
     }
 
     /// The token with which the watch goes on, unless both have to be compared.
@@ -125,6 +167,10 @@ impl Claim {
         (self.version, self.noted) = (answer.version.unwrap_or_default(), Instant::now());
         Ok(())
     }
+}
+
+fn has_changed(before: Option<u64>, now: Option<u64>) -> bool {
+    before.zip(now).is_some_and(|(before, now)| before != now)
 }
 
 /// A client whose writes count only while the key names this run.

@@ -32,8 +32,15 @@ const CLOCKS_APART_MS: u64 = 60_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Writes {
     Taken,
-    Paused,
+    /// Until this time, in unix milliseconds of this machine's clock.
+    Paused(u64),
     Stopped,
+}
+
+impl Writes {
+    fn pause() -> Self {
+        Self::Paused(now_ms() + READ_ONLY_FOR_MS)
+    }
 }
 
 /// A cut-over that is complete.
@@ -96,15 +103,10 @@ impl Mirror {
         claim: &mut Claim,
         lag: &mut Lag,
     ) -> Result<CutOver, Stop> {
-        let status = self.from.client().status().await.map_err(Failure::from)?;
-        let before = match status.read_only_until_ms {
-            Some(u64::MAX) => {
-                output::note(&format!("{} is read-only already, and stays so", self.from.name));
-                Writes::Stopped
-            }
-            Some(_) | None => Writes::Taken,
-        };
-        let (moment, paused_before) = self.pause(changes, claim, lag, before).await?;
+        if self.writes().await? == Writes::Stopped {
+            output::note(&format!("{} is read-only already, and stays so", self.from.name));
+        }
+        let (moment, paused_before) = self.pause(changes, claim, lag).await?;
         let compared = tokio::spawn(moment.compare());
         let compared = match self.copy_while(changes, claim, lag, compared).await? {
             Ok(Ok(compared)) => compared,
@@ -123,7 +125,7 @@ impl Mirror {
             output::count(compared.records, "record"),
             paused_before.as_millis()
         ));
-        let (last, paused) = self.stop(changes, claim, lag, before).await?;
+        let (last, paused) = self.stop(changes, claim, lag).await?;
         Ok(CutOver { paused, paused_before, compared, last })
     }
 
@@ -133,18 +135,25 @@ impl Mirror {
         changes: &Changes,
         claim: &mut Claim,
         lag: &mut Lag,
-        before: Writes,
     ) -> Result<(Moment, Duration), Stop> {
         self.catch_up(changes, claim, lag).await?;
+        let (before, pause) = (self.writes().await?, Writes::pause());
         let (began, alive_at_ms) = (Instant::now(), alive_at_ms());
         let paused = within_limit(async {
-            let paused = self.set_writes(claim, before.max(Writes::Paused)).await?;
+            let paused = self.set_writes(claim, before.max(pause)).await?;
             self.copy_before(&paused, changes, claim, lag).await?;
             Ok(self.from.source.snapshots(alive_at_ms).await?)
         });
         let paused = paused.await;
         // If this fails, the pause ends by itself.
-        let ended = self.set_writes(claim, before).await;
+        // An operator may have made the cluster read-only meanwhile. The clocks differ, so only a clearly longer pause
+        // is taken for one.
+        let ended = match self.writes().await {
+            Ok(now) if now > Writes::Paused(now_ms() + READ_ONLY_FOR_MS + CLOCKS_APART_MS) => {
+                Ok(Vec::new())
+            }
+            Ok(_) | Err(_) => self.set_writes(claim, before).await,
+        };
         let from = Some(paused?);
         ended?;
         let paused = began.elapsed();
@@ -160,13 +169,13 @@ impl Mirror {
         changes: &Changes,
         claim: &mut Claim,
         lag: &mut Lag,
-        before: Writes,
     ) -> Result<(Moment, Duration), Stop> {
         self.catch_up(changes, claim, lag).await?;
+        let (before, pause) = (self.writes().await?, Writes::pause());
         let (began, alive_at_ms) = (Instant::now(), alive_at_ms());
         let stopped = async {
             let to = within_limit(async {
-                let paused = self.set_writes(claim, before.max(Writes::Paused)).await?;
+                let paused = self.set_writes(claim, before.max(pause)).await?;
                 self.copy_before(&paused, changes, claim, lag).await?;
                 let to = self.to.source.snapshots(alive_at_ms).await?;
                 let stopped = self.set_writes(claim, Writes::Stopped).await?;
@@ -231,11 +240,23 @@ impl Mirror {
         self.copy_changes(changes, claim, lag).await
     }
 
+    /// What the first cluster does with writes now.
+    async fn writes(&self) -> Result<Writes, Failure> {
+        Ok(match self.from.client().status().await?.read_only_until_ms {
+            None => Writes::Taken,
+            Some(u64::MAX) => Writes::Stopped,
+            Some(until_ms) => Writes::Paused(until_ms),
+        })
+    }
+
     /// Returns the version of each partition since when that holds.
     async fn set_writes(&self, claim: &Claim, writes: Writes) -> Result<Vec<u64>, Failure> {
         // After a cut-over, this one's or another's, the first cluster must stay as it is.
         claim.check().await?;
-        let for_ms = (writes == Writes::Paused).then_some(READ_ONLY_FOR_MS);
+        let for_ms = match writes {
+            Writes::Paused(until_ms) => Some(until_ms.saturating_sub(now_ms()).max(1)),
+            Writes::Taken | Writes::Stopped => None,
+        };
         let request = ReadOnlyRequest { on: writes != Writes::Taken, for_ms };
         let answer: ReadOnlyAnswer = self.from.client().order(READ_ONLY_PATH, &request).await?;
         Ok(answer.versions)

@@ -16,6 +16,7 @@ use http::request::Parts;
 use http::{Extensions, Method, Request, StatusCode, Version};
 use hyper::body::{Body as _, Incoming};
 use kvapi::headers::KV_RING_EPOCH;
+use kvapi::history::KV_CLUSTER;
 use kvapi::{KeyCall, KeyPath, ProblemCode};
 use kvcore::cluster::AccessTokenId;
 use placement::Epoch;
@@ -26,12 +27,12 @@ use super::access::{Caller, Need, need_of};
 use super::audit::{AuditLog, AuditedCall};
 use super::body::{BodyError, RequestBody};
 use super::limits::{HEADERS_MAX, HttpLimits};
-use super::problem::{RETRY_AFTER_SECONDS, Refusal, of_body, refuse};
+use super::problem::{RETRY_AFTER_SECONDS, Refusal, SEED_HINT, of_body, refuse};
 use super::quotas::{ClientQuotas, ConnectionQuotas, Quotas, Share};
 use super::ring::RenderedRing;
 use super::slow::SlowRequests;
 use super::values::decimal;
-use super::{keys, ring, routes, site, ui};
+use super::{history, keys, ring, routes, site, ui};
 use crate::metrics::{Metrics, Operation};
 use crate::security::{Credentials, Entrance};
 use crate::service::Service;
@@ -177,6 +178,13 @@ impl App {
         if problem.epoch == Epoch::ZERO {
             problem.epoch = self.service.epoch();
         }
+        if problem.code == ProblemCode::ClusterNotInitialised
+            && let Some(seed) = self.service.seed_in_cluster()
+        {
+            problem.detail =
+                format!("this node is empty, and {seed}, which has not admitted it yet");
+            problem.hint = Some(SEED_HINT.to_owned());
+        }
         let (head, body) = problem.to_response(RETRY_AFTER_SECONDS).into_parts();
         *answer.status_mut() = head.status;
         answer.headers_mut().extend(head.headers);
@@ -238,7 +246,14 @@ impl Face {
             KeyCall::Locate => Operation::Ring,
             KeyCall::Kv => Operation::on_key(&head.method, head.uri.query()),
         };
-        let caller = match caller {
+        let check = |caller: Caller| {
+            if head.headers.contains_key(KV_CLUSTER) {
+                caller.require(Need::Token)?;
+                history::require(app, &head.headers)?;
+            }
+            Ok(caller)
+        };
+        let caller = match caller.and_then(check) {
             Ok(caller) => caller,
             Err(refusal) => {
                 return self.finished(refusal.into_response(), &head.method, operation, started);
@@ -290,6 +305,11 @@ impl Face {
             }
             return Err(refusal);
         }
+        // Callers without a token need not learn the cluster's ID.
+        let names_cluster = need != Need::Nothing;
+        if names_cluster {
+            history::require(&self.app, &head.headers)?;
+        }
         if let Some((log, call)) = &audit {
             log.write(call).await?;
         }
@@ -300,6 +320,9 @@ impl Face {
             // axum leaves no space between them.
             let methods = HeaderValue::try_from(methods.replace(',', ", "));
             answer.headers_mut().insert(ALLOW, methods.expect("it was legal before"));
+        }
+        if let Some(history) = history::current(&self.app).filter(|_| names_cluster) {
+            answer.headers_mut().insert(KV_CLUSTER, history.header());
         }
         if let Some((log, call)) = audit {
             let refusal = answer.extensions().get::<Refusal>();

@@ -22,6 +22,7 @@ mod compaction;
 mod contents;
 mod extract;
 mod first_line;
+mod history;
 mod hot_keys;
 mod key_params;
 mod keys;

@@ -80,6 +80,9 @@ pub fn method_not_allowed() -> Refusal {
     refuse(ProblemCode::MethodNotAllowed, "the path does not have this method")
 }
 
+/// What to do about an empty node whose seed belongs to a cluster.
+pub const SEED_HINT: &str = "run `kvctl status` on the seed's node, and `kvctl recover` there if its cluster has lost its majority";
+
 /// For every call that needs a cluster before there is one.
 #[must_use]
 pub fn not_initialised() -> Refusal {
@@ -150,12 +153,14 @@ pub fn of_init(error: InitError) -> Refusal {
             problem(ProblemCode::Conflict)
         }
         InitError::NotAFounder { address: _, node: _, cluster: _ } => {
-            problem(ProblemCode::Conflict).with_hint("kvctl join")
+            problem(ProblemCode::Conflict)
+                .with_hint("`kvctl join`, or `kvctl recover` if the cluster has lost its majority")
         }
         InitError::Stranger { address: _, cluster: _ }
         | InitError::TooLate { cluster: _, epoch: _, address: _ } => {
             problem(ProblemCode::Conflict).with_hint("kvctl join")
         }
+        InitError::Seed(_) => problem(ProblemCode::Conflict).with_hint(SEED_HINT),
         InitError::Refused { address: _, cluster: _, reason: _ } => problem(ProblemCode::Conflict),
         InitError::Interrupted { cluster: _, accepted: _, founders: _, address: _, reason: _ } => {
             problem(ProblemCode::OutcomeUnknown)

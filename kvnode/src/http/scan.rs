@@ -1,5 +1,6 @@
 //! `GET /v1/kv`: listing keys.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -15,6 +16,7 @@ use kvapi::scan::{
 use kvapi::schemas::Base64;
 use kvcore::Level;
 use kvcore::partition::{Limits, Record};
+use placement::PartitionId;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -55,6 +57,9 @@ pub struct ScanParams {
     #[serde(default)]
     #[param(inline)]
     order: ScanOrder,
+    /// Partitions to leave out, separated by commas. Use it to list the other keys while these are unavailable.
+    #[param(pattern = "^[0-9]{1,5}(,[0-9]{1,5})*$")]
+    skip_partitions: Option<String>,
 }
 
 /// List keys with their values, page by page.
@@ -89,7 +94,9 @@ pub async fn scan(
     };
     caller.require(Need::Read(&range.prefix))?;
     let keys_only = range.keys_only;
-    let listed = app.service().list(range, params.order, deadline).await;
+    let skipped = params.skip_partitions.as_deref().map(partitions_of).transpose()?;
+    let listed =
+        app.service().list(range, params.order, skipped.unwrap_or_default(), deadline).await;
     let listed = listed.map_err(|error| of_request(error, app.service().view().as_deref()))?;
     let (next, next_b64) = match listed.records.last() {
         Some((last, _)) if listed.more => text_or_base64(last),
@@ -100,6 +107,12 @@ pub async fn scan(
     let json = serde_json::to_vec(&page).expect("a page has only strings and numbers");
     let body = Body::from(counted(&app, &extensions, json.into())?);
     Ok(([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response())
+}
+
+fn partitions_of(list: &str) -> Result<BTreeSet<PartitionId>, Refusal> {
+    let partitions = list.split(',').map(|number| number.parse().map(PartitionId::new));
+    let detail = "`skip_partitions` must be partition numbers, separated by commas";
+    partitions.collect::<Result<_, _>>().map_err(|_| refuse(ProblemCode::MalformedRequest, detail))
 }
 
 fn item(key: &[u8], record: Record, keys_only: bool) -> ScanItem {

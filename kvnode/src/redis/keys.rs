@@ -237,7 +237,7 @@ impl<'a> Keys<'a> {
         let range =
             KeyRange { prefix, after, keys_max, bytes_max: PAGE_BYTES_MAX, keys_only: true };
         let (order, deadline) = (ScanOrder::Partition, self.options.deadline);
-        let listed = self.app.service().list(range, order, deadline).await;
+        let listed = self.app.service().list(range, order, Default::default(), deadline).await;
         listed.map_err(|error| of_error(self.app, error))
     }
 

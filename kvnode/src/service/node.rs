@@ -25,6 +25,7 @@ use crate::rate_limits::Use;
 use crate::registration::RegistrationState;
 use crate::report::NodeReport;
 use crate::router::{Consistency, KeyPage, Located, RequestError, RequestOptions, Served};
+use crate::seeds::SeedInCluster;
 use crate::traffic::Lately;
 use crate::view::{View, ViewHandle};
 use crate::watch::{Interest, Position, WatchError, Watching};
@@ -105,13 +106,14 @@ impl Service for NodeService {
         &self,
         range: KeyRange,
         order: ScanOrder,
+        skipped: BTreeSet<PartitionId>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<KeyPage, RequestError>> {
         Box::pin(async move {
             // Every page counts for its prefix, and every key on it for those that it has besides.
             let (limiter, prefix) = (self.node.limiter(), range.prefix.clone());
             limiter.admit([(&prefix[..], Use::Read)].into_iter())?;
-            let page = self.node.router().list(range, order, deadline).await?;
+            let page = self.node.router().list(range, order, &skipped, deadline).await?;
             let keys = page.records.iter().map(|(key, _)| &key[..]);
             limiter.admit_listed(&prefix, keys)?;
             Ok(page)
@@ -168,6 +170,10 @@ impl Service for NodeService {
 
     fn nodes_at_seeds(&self) -> BoxFuture<'_, BTreeSet<NodeId>> {
         Box::pin(self.node.nodes_at_seeds())
+    }
+
+    fn seed_in_cluster(&self) -> Option<SeedInCluster> {
+        self.node.seed_in_cluster()
     }
 
     fn recover_group0(

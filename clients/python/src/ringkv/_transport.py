@@ -97,7 +97,7 @@ class Transport:
             response = connection.handle_request(request)
             if response.status == 200:
                 request.extensions["timeout"]["read"] = effect.silence
-                return Stream(Listening(connection, response))
+                return Stream(Listening(connection, response), answer_of(response, []).headers)
             pieces = list(response.iter_stream())
         except LOST as error:
             return failure_of(effect.node, error)
@@ -192,7 +192,8 @@ class AsyncTransport:
             response = await connection.handle_async_request(request)
             if response.status == 200:
                 request.extensions["timeout"]["read"] = effect.silence
-                return Stream(AsyncListening(connection, response))
+                headers = answer_of(response, []).headers
+                return Stream(AsyncListening(connection, response), headers)
             pieces = [piece async for piece in response.aiter_stream()]
         except LOST as error:
             return failure_of(effect.node, error)

@@ -221,6 +221,7 @@ impl Service for Fake {
         &self,
         range: KeyRange,
         _: ScanOrder,
+        _: BTreeSet<PartitionId>,
         _: Instant,
     ) -> BoxFuture<'_, Result<KeyPage, RequestError>> {
         Box::pin(async move {

@@ -6,7 +6,7 @@
 mod merge;
 mod page;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -50,11 +50,12 @@ impl Router {
     /// over partitions.
     ///
     /// # Errors
-    /// [`RequestError`]: a partition that does not answer is never left out.
+    /// [`RequestError`]: a partition that does not answer is left out only if it is `skipped`.
     pub async fn list(
         &self,
         range: KeyRange,
         order: ScanOrder,
+        skipped: &BTreeSet<PartitionId>,
         deadline: Instant,
     ) -> Result<KeyPage, RequestError> {
         let Ok(Ok(_turn)) = timeout_at(deadline.into(), self.listings.acquire()).await else {
@@ -62,10 +63,11 @@ impl Router {
         };
         let view = self.view().ok_or(RequestError::NotInitialised)?;
         let all = view.ring.partition_bits().partitions();
-        let partitions: Vec<PartitionId> = match key_tag(&range.prefix) {
+        let mut partitions: Vec<PartitionId> = match key_tag(&range.prefix) {
             Some(_) => vec![view.ring.partition_of(&range.prefix)],
             None => all.collect(),
         };
+        partitions.retain(|partition| !skipped.contains(partition));
         match order {
             ScanOrder::Key => self.list_by_key(partitions, range, deadline).await,
             ScanOrder::Partition => self.list_by_partition(partitions, range, deadline).await,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import TypeGuard, get_args
 
 from ..batch import Key
@@ -31,6 +31,8 @@ class Watcher:
     token: str | None
     """Covers all events before the one that was returned last."""
     _newest_token: str | None = None
+    # The cluster that responded first. Another one at the same addresses rejects the watch.
+    _cluster: str = ""
     _has_begun: bool = False
     _is_closed: bool = False
     _stream: Stream | None = None
@@ -85,8 +87,10 @@ class Watcher:
         query = f"prefix_b64={to_base64(as_bytes(self.prefix))}&values={str(self.values).lower()}"
         request = Request("POST", f"/v1/watch?{query}", body=as_bytes(self._newest_token or ""))
         seconds = max(ATTEMPT_SECONDS, self.timeout / 2)
-        request = bound(request, seconds, self.timeout)
+        request = bound(self._pinned(request), seconds, self.timeout)
         reply: Stream | Answer | Failure = yield Listen(node, request, seconds, SILENCE_SECONDS)
+        if isinstance(reply, Stream) or (isinstance(reply, Answer) and reply.status == 410):
+            self._cluster = self._cluster or reply.headers.get("kv-cluster", "").partition(".")[0]
         if isinstance(reply, Stream):
             self.nodes.use(node)
             self._stream, self._text = reply, b""
@@ -107,6 +111,11 @@ class Watcher:
             self._failed.clear()
             yield from self._wait()
 
+    def _pinned(self, request: Request) -> Request:
+        if not self._cluster:
+            return request
+        return replace(request, headers={**request.headers, "KV-Cluster": self._cluster})
+
     def _wait(self) -> Steps[None]:
         yield Sleep(self._pause)
         self._pause = min(2 * self._pause, PAUSE_SECONDS_MAX)
@@ -114,7 +123,7 @@ class Watcher:
     def _list(self, listing: Listing) -> Steps[None]:
         """Tells which keys there are, after changes that are not known any more."""
         try:
-            answer = yield from call(self.nodes, listing.request(), self.timeout)
+            answer = yield from call(self.nodes, self._pinned(listing.request()), self.timeout)
         except UnavailableError:
             yield from self._wait()
             return

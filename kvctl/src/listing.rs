@@ -1,0 +1,86 @@
+//! Lists keys for `scan` and `export`, optionally without the partitions that are unavailable.
+
+use bytes::Bytes;
+use kvapi::{Client, ListedKey, ProblemCode, ScanOptions};
+use placement::PartitionId;
+
+use crate::exit::Failure;
+use crate::output;
+
+/// A listing in progress.
+#[derive(Debug)]
+pub struct Listing {
+    client: Client,
+    /// The next page, unless the last one has been fetched.
+    options: Option<ScanOptions>,
+    page: std::vec::IntoIter<ListedKey>,
+    /// The partitions that are left out; `None` if none may be.
+    missing: Option<Vec<PartitionId>>,
+}
+
+impl Listing {
+    /// With `partial`, partitions without a leader are left out, and [`Listing::warn_of_missing`] names them.
+    pub async fn begin(client: Client, options: ScanOptions, partial: bool) -> Self {
+        let mut missing = None;
+        if partial {
+            // This saves a timeout for each partition, but the token may not allow it.
+            let status = client.status().await;
+            missing = Some(status.map(|it| it.availability.without_majority).unwrap_or_default());
+        }
+        Self { client, options: Some(options), page: Vec::new().into_iter(), missing }
+    }
+
+    /// The next key.
+    pub async fn next(&mut self) -> Result<Option<ListedKey>, Failure> {
+        loop {
+            if let Some(key) = self.page.next() {
+                return Ok(Some(key));
+            }
+            let Some(options) = self.options.take() else { return Ok(None) };
+            let (keys, next) = self.fetch(&options).await?;
+            self.page = keys.into_iter();
+            self.options = next.map(|after| ScanOptions { after: Some(after), ..options });
+        }
+    }
+
+    /// Prints which partitions were left out, if any.
+    pub fn warn_of_missing(&self) {
+        let numbers: Vec<u32> = self.missing.iter().flatten().map(|it| it.get()).collect();
+        warn_of_missing(&numbers);
+    }
+
+    async fn fetch(
+        &mut self,
+        options: &ScanOptions,
+    ) -> Result<(Vec<ListedKey>, Option<Bytes>), Failure> {
+        loop {
+            let skipped = self.missing.as_deref().unwrap_or_default();
+            let error = match self.client.scan_page_without(options, skipped).await {
+                Ok(page) => return Ok(page),
+                Err(error) => error,
+            };
+            let problem = error.problem().filter(|it| it.code == ProblemCode::NoLeader);
+            match (problem.and_then(|it| it.partition), &mut self.missing) {
+                (Some(partition), Some(missing)) if !missing.contains(&partition) => {
+                    missing.push(partition)
+                }
+                (Some(_), None) => {
+                    let hint = "check `kvctl status`; --partial leaves out the partitions that are unavailable";
+                    return Err(Failure::from(error).with_hint(hint));
+                }
+                _ => return Err(error.into()),
+            }
+        }
+    }
+}
+
+/// Prints that the keys of these partitions are missing, if there are any.
+pub fn warn_of_missing(partitions: &[u32]) {
+    let mut partitions = partitions.to_vec();
+    partitions.sort_unstable();
+    let numbers: Vec<String> = partitions.iter().map(ToString::to_string).collect();
+    if !numbers.is_empty() {
+        let count = output::count(numbers.len() as u64, "partition");
+        output::note(&format!("warning: keys are missing from {count}: {}", numbers.join(", ")));
+    }
+}
