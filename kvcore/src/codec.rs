@@ -151,6 +151,17 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     }
 }
 
+/// Decodes the first fields of a value, and ignores the rest.
+///
+/// # Errors
+/// As for [`decode`].
+pub fn decode_start<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    match decode(bytes) {
+        Err(DecodeError::Trailing { count }) => decode(&bytes[..bytes.len() - count]),
+        decoded => decoded,
+    }
+}
+
 thread_local! {
     /// What is being decoded, while parts of it may be used without a copy.
     static SHARED: RefCell<Bytes> = const { RefCell::new(Bytes::new()) };

@@ -27,6 +27,7 @@ pub mod listing;
 pub mod logging;
 pub mod metrics;
 pub mod node;
+mod offline;
 pub mod orders;
 mod peer_service;
 pub mod program;

@@ -21,6 +21,7 @@ use crate::listen;
 use crate::logging::{self, FilterError};
 use crate::metrics::{Metrics, UPKEEP_INTERVAL};
 use crate::node::{Node, NodeConfig, StartError};
+use crate::offline;
 use crate::redis;
 use crate::security::{Credentials, CredentialsError};
 use crate::service::NodeService;
@@ -44,6 +45,8 @@ enum Failure {
     Listen { address: SocketAddr, source: std::io::Error },
     #[error(transparent)]
     Start(#[from] StartError),
+    #[error(transparent)]
+    Backup(#[from] offline::Error),
     #[error("the node did not stop within {} s", STOP_TIMEOUT.as_secs_f32())]
     Overdue,
 }
@@ -58,17 +61,29 @@ impl Failure {
             Self::Listen { .. } => 10,
             Self::Start(error) => match error {
                 StartError::Listen { .. } => 11,
-                StartError::Storage(error) => match error {
-                    OpenError::Locked { .. } => 12,
-                    OpenError::Foreign { .. } | OpenError::Unfinished { .. } => 13,
-                    OpenError::NewerLevel { .. } | OpenError::OtherHash { .. } => 14,
-                    OpenError::Damaged { .. } => 15,
-                    OpenError::Unavailable { .. } | OpenError::Io { .. } => 16,
-                },
+                StartError::Storage(error) => exit_code_of(error),
                 StartError::Interrupted(_) | StartError::Thread(_) => 17,
             },
             Self::Overdue => 18,
+            Self::Backup(error) => match error {
+                offline::Error::Usage(_) => 2,
+                offline::Error::Open(error) => exit_code_of(error),
+                offline::Error::NotADataDirectory(_) => 13,
+                offline::Error::Write(..) => 1,
+                offline::Error::Nothing | offline::Error::Missing(_) => 19,
+                offline::Error::Histories => 20,
+            },
         }
+    }
+}
+
+fn exit_code_of(error: &OpenError) -> u8 {
+    match error {
+        OpenError::Locked { .. } => 12,
+        OpenError::Foreign { .. } | OpenError::Unfinished { .. } => 13,
+        OpenError::NewerLevel { .. } | OpenError::OtherHash { .. } => 14,
+        OpenError::Damaged { .. } => 15,
+        OpenError::Unavailable { .. } | OpenError::Io { .. } => 16,
     }
 }
 
@@ -109,6 +124,9 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
     let read_file = |path: &Path| std::fs::read_to_string(path);
     // First, because the default of `open_files_max` follows the raised limit.
     let raised = raise_descriptor_limit();
+    if arguments.get(1).is_some_and(|command| command == "backup") {
+        return Ok(offline::run(&arguments[1..])?);
+    }
     let machine = Machine::detect();
     match config::load(arguments, environment, read_file, &machine)? {
         Invocation::Print(text) => {

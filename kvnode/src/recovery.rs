@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join;
-use kvcore::ReplicaId;
-use kvcore::cluster::{ClusterCommand, ClusterRefusal};
+use kvcore::cluster::{ClusterCommand, ClusterRefusal, Remnant};
+use kvcore::{LogIndex, LogPosition, ReplicaId, Term};
 use placement::{NodeId, NodeName, PartitionId};
 use tokio::time::sleep;
 
@@ -119,13 +119,15 @@ fn newest_replica(view: &View, reports: &Reports, partition: PartitionId) -> Opt
         let here = report.replicas.iter().filter(|replica| replica.partition == partition);
         here.map(|replica| (*node, &replica.raft))
     });
-    // Who has applied nothing has no copy, whatever its log says.
-    let whole = replicas.filter(|(node, raft)| {
-        raft.applied > 0
-            && known.iter().any(|it| it.node == *node && it.replica.get() == raft.replica)
+    let ranked = replicas.filter_map(|(node, raft)| {
+        let (replica, applied) = (ReplicaId(raft.replica), LogIndex(raft.applied));
+        known.iter().find(|it| it.node == node && it.replica == replica)?;
+        let last = LogPosition { index: LogIndex(raft.last), term: Term(raft.last_term) };
+        let rank =
+            Remnant { replica, applied, last, is_voter: raft.part != Part::Learner }.rank()?;
+        Some((rank, Survivor { node, replica }))
     });
-    let newest = whole.max_by_key(|(_, raft)| (log_end(raft), raft.part != Part::Learner));
-    newest.map(|(node, raft)| Survivor { node, replica: ReplicaId(raft.replica) })
+    ranked.max_by(|(one, _), (other, _)| one.cmp(other)).map(|(_, survivor)| survivor)
 }
 
 /// The node that knows most of what group 0 has decided: by its own replica, unless a view is ahead of the best of them.

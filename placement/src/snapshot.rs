@@ -99,6 +99,11 @@ impl RingSnapshot {
         Ok(snapshot)
     }
 
+    /// The number of partitions in a canonical document, also if it was made for another hash.
+    pub fn partition_bits_of(bytes: &[u8]) -> Result<PartitionBits, SnapshotError> {
+        codec::decode_partition_bits(bytes)
+    }
+
     /// Whether `next` may take the place of this ring: the same ring again, or its direct successor.
     pub fn check_successor(&self, next: &RingSnapshot) -> Result<(), SnapshotError> {
         self.check_newer(next)?;

@@ -131,7 +131,7 @@ pub(super) fn is_in_the_data(error: &rocksdb::Error) -> bool {
 #[derive(Debug, Error)]
 pub enum Damage {
     /// RocksDB refuses to open.
-    #[error("RocksDB does not open it")]
+    #[error("RocksDB cannot open it")]
     Engine(#[source] rocksdb::Error),
     /// The write-ahead log is broken before its end.
     #[error("the write-ahead log is broken before its end")]
@@ -191,7 +191,8 @@ pub enum OpenError {
     /// Its cluster places keys by another hash: this binary would look for some in the wrong partition.
     #[error(
         "data directory {path} belongs to a cluster that was created by another version of ringkv: \
-         start it with that version, or create a new cluster with empty data directories"
+         stop all nodes, run `kvnode backup --to DIR DATA_DIR...` on their data directories, and restore that \
+         backup into a new cluster with `kvctl restore DIR`"
     )]
     OtherHash {
         /// The directory.

@@ -24,10 +24,10 @@ use super::error::{OpenError, StorageError};
 use super::keys::{self, Family};
 use super::options;
 
-const LOCK_FILE: &str = "LOCK";
+pub(super) const LOCK_FILE: &str = "LOCK";
 /// RocksDB's own directory.
-const STORE: &str = "db";
-const FORMAT_FILE: &str = "FORMAT";
+pub(super) const STORE: &str = "db";
+pub(super) const FORMAT_FILE: &str = "FORMAT";
 const FORMAT_FILE_UNFINISHED: &str = "FORMAT.tmp";
 /// What a new volume with ext4 comes with.
 const LOST_AND_FOUND: &str = "lost+found";
@@ -246,7 +246,7 @@ impl Directory {
 }
 
 /// The feature level that a directory is marked with.
-fn level_of(path: &Path, mark: &[u8]) -> Result<Level, OpenError> {
+pub(super) fn level_of(path: &Path, mark: &[u8]) -> Result<Level, OpenError> {
     let format = std::str::from_utf8(mark)
         .ok()
         .and_then(|text| text.strip_prefix(FORMAT_TEXT))

@@ -89,6 +89,27 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
     Ok(remove_empty(store)?)
 }
 
+/// As [`prepare`], but damage is cut off with all that follows it. Returns where. Only for a copy of a store.
+pub(super) fn cut_at_damage(
+    store: &Path,
+    mut synced: Option<Position>,
+) -> io::Result<Option<Position>> {
+    let mut first: Option<Position> = None;
+    loop {
+        let WalDamage { file, offset } = match prepare(store, synced.take()) {
+            Ok(()) => return Ok(first),
+            Err(WalError::Io(error)) => return Err(error),
+            Err(WalError::Damage(damage)) => damage,
+        };
+        let log = file.file_stem().and_then(|number| number.to_str()?.parse().ok());
+        let at = Position { log: log.ok_or(io::ErrorKind::InvalidFilename)?, offset };
+        if first.replace(at).is_some_and(|before| before <= at) {
+            return Err(io::Error::other(WalDamage { file, offset }));
+        }
+        cut(store, at)?;
+    }
+}
+
 /// Where the last write ends now.
 ///
 /// A newer file without writes does not count. It gets its first record before syncs know of it; and after a write for which

@@ -17,6 +17,7 @@ mod repair;
 mod rules;
 mod settings;
 mod state;
+mod survivors;
 mod voters;
 
 pub use access_tokens::{AccessToken, AccessTokenId, AccessTokens, Scopes};
@@ -39,6 +40,7 @@ pub use state::{
     ClusterState, Departure, EpochRecord, Health, NodeRecord, Registration, ViewError,
     check_successor,
 };
+pub use survivors::{Remnant, history_of, is_part_of};
 
 #[cfg(test)]
 mod tests;

@@ -56,8 +56,8 @@ pub(super) fn encode_body(snapshot: &RingSnapshot) -> Vec<u8> {
     out
 }
 
-/// Reads a document. What holds between tokens and nodes is left to the caller.
-pub(super) fn decode(bytes: &[u8]) -> Result<RingSnapshot, SnapshotError> {
+/// Checks a document's layout and checksum. Returns a reader for what follows the layout, and the checksum.
+fn verified(bytes: &[u8]) -> Result<(Reader<'_>, Checksum), SnapshotError> {
     let (body, checksum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().unwrap_or((bytes, &[0; 16]));
     let mut reader = Reader { rest: body };
     if reader.array::<6>().ok().as_ref() != Some(RingSnapshot::MAGIC) {
@@ -73,6 +73,21 @@ pub(super) fn decode(bytes: &[u8]) -> Result<RingSnapshot, SnapshotError> {
     if stated != computed {
         return Err(SnapshotError::ChecksumMismatch { stated, computed });
     }
+    Ok((reader, stated))
+}
+
+/// Reads a document up to its number of partitions, whatever its hash.
+pub(super) fn decode_partition_bits(bytes: &[u8]) -> Result<PartitionBits, SnapshotError> {
+    let (mut reader, _) = verified(bytes)?;
+    let (epoch, _activated_at_ms) = (Epoch::new(reader.u64()?), reader.u64()?);
+    read_previous_checksum(&mut reader, epoch)?;
+    read_hash_spec(&mut reader)?;
+    Ok(PartitionBits::new(reader.u8()?)?)
+}
+
+/// Reads a document. What holds between tokens and nodes is left to the caller.
+pub(super) fn decode(bytes: &[u8]) -> Result<RingSnapshot, SnapshotError> {
+    let (mut reader, stated) = verified(bytes)?;
     let epoch = Epoch::new(reader.u64()?);
     let activated_at_ms = reader.u64()?;
     let previous_checksum = read_previous_checksum(&mut reader, epoch)?;

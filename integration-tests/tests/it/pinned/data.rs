@@ -21,6 +21,7 @@ use tokio::time::timeout;
 
 use super::clock::{Clock, now_ms};
 use super::unpack;
+use crate::offline_backup::{backup, restored};
 
 /// After this long the fixture's short-lived keys (10 minutes) have expired, but its watch (15 minutes) has not.
 const LATER_MS: u64 = 12 * 60_000;
@@ -69,6 +70,16 @@ async fn a_backup_of_the_release_is_verified_and_restored() -> anyhow::Result<()
     let cluster = Cluster::start(single_node()).await?;
     kvctl_ok(&cluster, &["backup", "verify", &fixture.path("backup")]).await?;
     kvctl_ok(&cluster, &["restore", &fixture.path("backup")]).await?;
+    check_keys(&cluster, &fixture.expected, now_ms()?, Versions::Higher).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_directories_of_the_release_are_backed_up_offline_in_the_middle_of_a_plan()
+-> anyhow::Result<()> {
+    let fixture = Fixture::unpack()?;
+    let directories = ["n4", "n3", "n2", "n1"].map(|name| fixture.path(name).into());
+    let cluster = restored(&backup(&directories, &[])?).await?;
     check_keys(&cluster, &fixture.expected, now_ms()?, Versions::Higher).await?;
     cluster.finish()
 }

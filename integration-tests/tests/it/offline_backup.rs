@@ -1,0 +1,173 @@
+//! `kvnode backup`: what stopped nodes have on their disks can be restored.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use anyhow::{Context, ensure};
+use integration_tests::cluster::{Cluster, READY_DEADLINE, find_program};
+use integration_tests::plans::kvctl_ok;
+use tempfile::TempDir;
+
+use crate::histories::{KEYS, count, fill, recover_on, start, stderr};
+
+/// Runs the command, and checks that it has changed no file of the directories.
+pub fn backup(directories: &[PathBuf], arguments: &[&OsStr]) -> anyhow::Result<(TempDir, Output)> {
+    let snapshot = || directories.iter().map(|it| files(it)).collect::<anyhow::Result<Vec<_>>>();
+    let (target, before) = (tempfile::tempdir()?, snapshot()?);
+    let mut command = Command::new(find_program("kvnode", "KVNODE")?);
+    let output = command
+        .args(["backup", "--to"])
+        .arg(target.path())
+        .args(arguments)
+        .args(directories)
+        .output()?;
+    ensure!(snapshot()? == before, "a data directory has changed");
+    Ok((target, output))
+}
+
+fn files(directory: &Path) -> anyhow::Result<BTreeMap<PathBuf, Vec<u8>>> {
+    let mut found = BTreeMap::new();
+    for entry in fs::read_dir(directory)? {
+        match entry?.path() {
+            path if path.is_dir() => found.append(&mut files(&path)?),
+            path => drop(found.insert(path.clone(), fs::read(path)?)),
+        }
+    }
+    Ok(found)
+}
+
+/// A new cluster with the contents of a backup that must have succeeded.
+pub async fn restored((target, output): &(TempDir, Output)) -> anyhow::Result<Cluster> {
+    ensure!(output.status.success(), "{output:?}");
+    let cluster = start(1, 2).await?;
+    kvctl_ok(&cluster, &["restore", &target.path().display().to_string()]).await?;
+    Ok(cluster)
+}
+
+async fn check_has(made: &(TempDir, Output), value: &str, keys: usize) -> anyhow::Result<()> {
+    let cluster = restored(made).await?;
+    let found = count(&cluster, value).await?;
+    ensure!(found == keys, "{found} keys are {value}, not {keys}: {}", stderr(&made.1));
+    cluster.finish()
+}
+
+fn directories(cluster: &Cluster) -> Vec<PathBuf> {
+    cluster.nodes().iter().map(|node| node.data_dir.clone()).collect()
+}
+
+/// The largest file of a store with this extension, and its size.
+fn largest(directory: &Path, extension: &str) -> anyhow::Result<(File, u64)> {
+    let all = files(&directory.join("db"))?;
+    let wanted = all.iter().filter(|(path, _)| path.extension().is_some_and(|it| it == extension));
+    let (path, bytes) = wanted.max_by_key(|(_, bytes)| bytes.len()).context("no such file")?;
+    Ok((File::options().write(true).open(path)?, bytes.len() as u64))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_most_advanced_replica_is_taken_and_a_recovery_makes_another_history()
+-> anyhow::Result<()> {
+    let cluster = start(3, 4).await?;
+    let all = directories(&cluster);
+    fill(&cluster, "old").await?;
+    kvctl_ok(&cluster, &["scrub"]).await?;
+    cluster.node(0).terminate(READY_DEADLINE).await?;
+    fill(&cluster, "new").await?;
+    // Followers have acknowledged the last writes, and not yet heard that they are committed.
+    cluster.node(1).kill()?;
+    let running = Command::new(find_program("kvnode", "KVNODE")?)
+        .args(["backup", "--to"])
+        .arg(cluster.directory().join("b"))
+        .arg(&all[2])
+        .output()?;
+    ensure!(running.status.code() == Some(12), "{running:?}");
+    cluster.node(2).kill()?;
+    let made = backup(&all[..2], &[])?;
+    ensure!(stderr(&made.1).is_empty(), "{:?}", made.1);
+    check_has(&made, "new", KEYS).await?;
+    let made = backup(&all[..1], &[])?;
+    ensure!(stderr(&made.1).contains("newest writes may be missing"), "{:?}", made.1);
+
+    cluster.node(0).start()?;
+    recover_on(&cluster, 0).await?;
+    cluster.node(0).kill()?;
+    let (target, rejected) = backup(&all, &[])?;
+    ensure!(rejected.status.code() == Some(20) && files(target.path())?.is_empty(), "{rejected:?}");
+    for (node, value) in [(0, "old"), (1, "new")] {
+        check_has(&backup(&all, &["--history-of".as_ref(), all[node].as_ref()])?, value, KEYS)
+            .await?;
+    }
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damage_is_named_and_other_replicas_make_up_for_it() -> anyhow::Result<()> {
+    let cluster = start(3, 2).await?;
+    let all = directories(&cluster);
+    fill(&cluster, "old").await?;
+    kvctl_ok(&cluster, &["scrub"]).await?;
+    kvctl_ok(&cluster, &["compact"]).await?;
+    fill(&cluster, "new").await?;
+    kvctl_ok(&cluster, &["scrub"]).await?;
+    cluster.nodes().iter().try_for_each(|node| node.kill())?;
+
+    let (log, bytes) = largest(&all[0], "log")?;
+    log.write_all_at(b"rot", bytes / 2)?;
+    let made = backup(&all[..1], &[])?;
+    ensure!(stderr(&made.1).contains("may lack writes"), "{:?}", made.1);
+    let partly = restored(&made).await?;
+    let (old, new) = (count(&partly, "old").await?, count(&partly, "new").await?);
+    ensure!(old > 0 && new > 0 && old + new == KEYS, "{old} old and {new} new keys");
+    partly.finish()?;
+
+    // The properties of a table file name its column family.
+    for (path, bytes) in files(&all[1].join("db"))? {
+        if path.extension().is_some_and(|it| it == "sst")
+            && bytes.windows(8).any(|it| it == b"namedata")
+        {
+            File::options().write(true).open(path)?.write_all_at(b"rot", 20)?;
+        }
+    }
+    let (_, rejected) = backup(&all[1..2], &[])?;
+    ensure!(
+        rejected.status.code() == Some(19) && stderr(&rejected).contains("partitions 0, 1"),
+        "{rejected:?}"
+    );
+    check_has(&backup(&all, &[])?, "new", KEYS).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_incomplete_directory_is_reported_and_a_lost_blob_costs_only_its_value()
+-> anyhow::Result<()> {
+    let cluster = start(1, 1).await?;
+    let all = directories(&cluster);
+    fill(&cluster, "v").await?;
+    cluster.client().put(b"a-large-value", vec![7; 64 << 10].into(), &Default::default()).await?;
+    kvctl_ok(&cluster, &["compact"]).await?;
+    cluster.node(0).kill()?;
+    let (_, parent) = backup(&[all[0].join("db")], &[])?;
+    ensure!(parent.status.code() == Some(13), "{parent:?}");
+
+    fs::remove_file(all[0].join("SYNCED"))?;
+    let (blob, bytes) = largest(&all[0], "blob")?;
+    blob.write_all_at(b"rot", bytes / 2)?;
+    let made = backup(&all, &["--partial".as_ref()])?;
+    let said = stderr(&made.1);
+    ensure!(
+        said.contains("SYNCED is missing") && said.contains("\"a-large-value\" is missing"),
+        "{said}"
+    );
+    check_has(&made, "v", KEYS).await?;
+
+    fs::remove_file(all[0].join("db/CURRENT"))?;
+    let (_, nothing) = backup(&all, &[])?;
+    ensure!(
+        nothing.status.code() == Some(19) && stderr(&nothing).contains("is left out"),
+        "{nothing:?}"
+    );
+    cluster.finish()
+}

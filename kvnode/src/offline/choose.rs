@@ -1,0 +1,143 @@
+//! Chooses a history among the directories, and a replica for each partition.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use kvapi::moment::utc;
+use kvcore::cluster::{Recovery, history_of, is_part_of};
+use placement::PartitionId;
+use storage::{StoppedCluster, StoppedStore};
+
+use super::replay::Replay;
+use super::{Error, warn};
+
+/// A cluster with its recoveries, and the directories of that cluster.
+pub(super) struct History<'a> {
+    pub cluster: &'a StoppedCluster,
+    recoveries: &'a [Recovery],
+    members: Vec<Member<'a>>,
+}
+
+/// A directory with the recoveries that its replicas have taken part in.
+#[derive(Clone, Copy)]
+struct Member<'a> {
+    store: &'a StoppedStore,
+    cluster: &'a StoppedCluster,
+    recoveries: &'a [Recovery],
+}
+
+/// The replica that a partition is taken from.
+pub(super) struct Choice<'a> {
+    pub replay: Replay<'a>,
+    /// Whether a replica that was not found, or is damaged, may have had more.
+    pub may_be_old: bool,
+    /// Whether all of its records can be read.
+    pub is_readable: bool,
+}
+
+impl<'a> Member<'a> {
+    fn of(store: &'a StoppedStore) -> Option<Self> {
+        let cluster = store.cluster.as_ref()?;
+        let replicas: Vec<_> = store
+            .replicas
+            .iter()
+            .map(|(partition, (record, _))| (*partition, record.replica))
+            .collect();
+        Some(Self { store, cluster, recoveries: history_of(&cluster.recoveries, &replicas) })
+    }
+
+    fn describe(&self) -> String {
+        let recovered = match self.recoveries.last() {
+            None => "never recovered".to_owned(),
+            Some(last) => format!("last recovered at {}", utc(last.at_ms)),
+        };
+        format!("{} is of cluster {}, {recovered}", self.store.path.display(), self.cluster.id)
+    }
+}
+
+impl<'a> History<'a> {
+    /// The history of the named directory, or else the only one.
+    pub fn choose(stores: &'a [StoppedStore], named: Option<&Path>) -> Result<Self, Error> {
+        let mut members: Vec<_> = stores.iter().filter_map(Member::of).collect();
+        let first = *members.first().ok_or(Error::Nothing)?;
+        let is_same = |it: &Member<'_>| {
+            it.cluster.id == first.cluster.id && it.recoveries == first.recoveries
+        };
+        let chosen = match named {
+            Some(named) => {
+                let path = fs::canonicalize(named).ok();
+                let found = members.iter().find(|it| fs::canonicalize(&it.store.path).ok() == path);
+                let unknown = || {
+                    format!(
+                        "--history-of {} is not one of the readable directories",
+                        named.display()
+                    )
+                };
+                *found.ok_or_else(|| Error::Usage(unknown()))?
+            }
+            None if members.iter().all(is_same) => first,
+            None => {
+                members.iter().for_each(|member| warn(&member.describe()));
+                return Err(Error::Histories);
+            }
+        };
+        members.retain(|member| {
+            let is_related = member.cluster.id == chosen.cluster.id
+                && chosen.recoveries.starts_with(member.recoveries);
+            if !is_related {
+                warn(&format!("{}, and is left out", member.describe()));
+            }
+            is_related
+        });
+        Ok(Self { cluster: chosen.cluster, recoveries: chosen.recoveries, members })
+    }
+
+    /// The most advanced replica that can be read completely, or else the most advanced one.
+    pub fn replica_of(&self, partition: PartitionId) -> Option<Choice<'a>> {
+        let replay = |member: &Member<'a>| {
+            let (record, _) = member.store.replicas.get(&partition)?;
+            is_part_of(self.recoveries, member.recoveries, partition, record.replica)
+                .then_some(())?;
+            Replay::of(member.store, partition).filter(|it| it.remnant().rank().is_some())
+        };
+        let mut replays: Vec<_> = self.members.iter().filter_map(replay).collect();
+        replays.sort_by_key(|replay| Reverse(replay.remnant().rank()));
+        let mut unreadable = Vec::new();
+        while !replays.is_empty() {
+            let replay = replays.remove(0);
+            match replay.items(|_| Ok(())).expect("nothing is written") {
+                Ok(()) => {
+                    let is_best = unreadable.iter().all(|it: &Replay<'_>| it.last == replay.last);
+                    let may_be_old =
+                        !is_best || !has_majority(&replay, replays.iter().chain(&unreadable));
+                    return Some(Choice { replay, may_be_old, is_readable: true });
+                }
+                Err(damage) => {
+                    warn(&format!(
+                        "partition {partition} in {} is damaged {damage}",
+                        replay.store.path.display()
+                    ));
+                    unreadable.push(replay);
+                }
+            }
+        }
+        let replay = unreadable.into_iter().next()?;
+        Some(Choice { replay, may_be_old: true, is_readable: false })
+    }
+}
+
+/// Whether a majority of voters have all that they acknowledged. The most advanced log then has every committed write.
+fn has_majority<'a, 'b: 'a>(
+    best: &'a Replay<'b>,
+    others: impl Iterator<Item = &'a Replay<'b>>,
+) -> bool {
+    let intact: BTreeSet<_> =
+        others.chain([best]).filter(|it| it.is_intact).map(|it| it.record.replica).collect();
+    let configuration = &best.record.configuration;
+    [&configuration.voters, &configuration.voters_outgoing].into_iter().all(|voters| {
+        voters.is_empty()
+            || 2 * voters.iter().filter(|it| intact.contains(it)).count() > voters.len()
+    })
+}

@@ -1,0 +1,212 @@
+//! A stopped replica with its whole log applied in memory, as a recovery would apply it.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::ControlFlow;
+
+use backup::{Content, Item};
+use bytes::Bytes;
+use kvcore::cluster::Remnant;
+use kvcore::partition::system::Memory;
+use kvcore::partition::{self, EntryPayload, PartitionState, Record, RecordHead, Records};
+use kvcore::storage::ReplicaRecord;
+use kvcore::{Generation, LogIndex, LogPosition, Term};
+use placement::PartitionId;
+use raft::eraftpb::{Entry, EntryType};
+use storage::StoppedStore;
+
+use super::warn;
+
+/// Rows that the log has changed; `None` for a deleted one.
+type Changes = BTreeMap<Bytes, Option<Bytes>>;
+
+pub(super) struct Replay<'a> {
+    pub store: &'a StoppedStore,
+    pub record: &'a ReplicaRecord,
+    pub state: PartitionState,
+    /// The last entry that was applied here.
+    pub last: LogPosition,
+    /// Whether it has every entry that it acknowledged.
+    pub is_intact: bool,
+    partition: PartitionId,
+    records: Changes,
+    system: Changes,
+}
+
+impl<'a> Replay<'a> {
+    /// The store's replica of a partition, if it has one. The log is applied up to the first entry that fails.
+    pub fn of(store: &'a StoppedStore, partition: PartitionId) -> Option<Self> {
+        let (record, progress) = store.replicas.get(&partition)?;
+        let (mut entries, error) = store.entries_after(partition, progress.applied.index);
+        let mut damage = error.map(|error| store.describe(&error));
+        loop {
+            let (records, system) = Default::default();
+            let is_intact = damage.is_none() && store.losses.is_empty();
+            let (state, last) = (progress.state, progress.applied);
+            let mut replay =
+                Self { store, record, state, last, is_intact, partition, records, system };
+            let failed =
+                entries.iter().enumerate().find_map(|(at, it)| Some((at, replay.apply(it).err()?)));
+            // An entry that failed has been applied in part, so the replay starts over without it.
+            if let Some((at, error)) = failed {
+                entries.truncate(at);
+                damage = Some(error);
+                continue;
+            }
+            if let Some(damage) = damage {
+                let (path, last) = (store.path.display(), replay.last.index);
+                warn(&format!(
+                    "partition {partition} in {path} lacks the writes after log entry {last}: {damage}"
+                ));
+            }
+            return Some(replay);
+        }
+    }
+
+    pub fn remnant(&self) -> Remnant {
+        let (replica, last) = (self.record.replica, self.last);
+        let applied = self.store.replicas[&self.partition].1.applied.index;
+        Remnant { replica, applied, last, is_voter: self.record.configuration.is_voter(replica) }
+    }
+
+    /// Passes on every live record. The outer error is that of `take`. The inner one says after which key the stored
+    /// records cannot be read, and why.
+    pub fn items(
+        &self,
+        mut take: impl FnMut(Item) -> io::Result<()>,
+    ) -> io::Result<Result<(), String>> {
+        self.changed_items(&mut take)?;
+        let mut last = Vec::new();
+        let read = self.store.rows(self.partition, self.record.generation, |key, row| {
+            match self.stored_item(key, Bytes::copy_from_slice(row)).map(|item| item.map(&mut take))
+            {
+                Ok(None | Some(Ok(()))) => key.clone_into(&mut last),
+                Ok(Some(Err(error))) => return ControlFlow::Break(Err(error)),
+                Err(reason) => return ControlFlow::Break(Ok(reason)),
+            }
+            ControlFlow::Continue(())
+        });
+        let reason = match read {
+            Ok(ControlFlow::Continue(())) => return Ok(Ok(())),
+            Ok(ControlFlow::Break(reason)) => reason?,
+            Err(error) => self.store.describe(&error),
+        };
+        Ok(Err(format!("{}: {reason}", place_after(&last))))
+    }
+
+    /// Passes on every live record that can be read, one lookup each, and reports what is left out.
+    pub fn salvage(&self, mut take: impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
+        self.changed_items(&mut take)?;
+        let (partition, generation, mut last) =
+            (self.partition, self.record.generation, Vec::new());
+        let is_complete = self.store.keys(partition, generation, |key| {
+            key.clone_into(&mut last);
+            let row = self.store.row(partition, generation, key).ok().flatten();
+            let item = row.and_then(|row| self.stored_item(key, row).ok());
+            if item.is_none() && !self.records.contains_key(key) {
+                warn(&format!(
+                    "the key \"{}\" is missing: its value is damaged",
+                    key.escape_ascii()
+                ));
+            }
+            item.flatten().map_or(Ok(()), &mut take)
+        })?;
+        if !is_complete {
+            warn(&format!("the keys of partition {partition} are missing {}", place_after(&last)));
+        }
+        Ok(())
+    }
+
+    fn changed_items(&self, take: impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
+        let item = |(key, row): (&Bytes, &Option<Bytes>)| {
+            self.item(key, row.clone()?).expect("it was encoded here")
+        };
+        self.records.iter().filter_map(item).try_for_each(take)
+    }
+
+    /// As [`Replay::item`]; `None` also if the log has replaced the row.
+    fn stored_item(&self, key: &[u8], row: Bytes) -> Result<Option<Item>, String> {
+        if self.records.contains_key(key) { Ok(None) } else { self.item(key, row) }
+    }
+
+    /// A row as a backup holds it; `None` if it has expired.
+    fn item(&self, key: &[u8], row: Bytes) -> Result<Option<Item>, String> {
+        let record = Record::decode(row).map_err(|error| error.to_string())?;
+        let Record { value, content_type, expires_at_ms, .. } = &record;
+        let content =
+            Content { value, content_type: content_type.as_deref(), expires_at_ms: *expires_at_ms };
+        Ok(record.head().is_live(self.state.clock_ms).then(|| Item::new(key, Some(content))))
+    }
+
+    fn apply(&mut self, entry: &Entry) -> Result<(), String> {
+        if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
+            let payload =
+                EntryPayload::decode_shared(&entry.data).map_err(|error| error.to_string())?;
+            let mut state = self.state;
+            state.advance_clock(payload.clock_ms);
+            for command in payload.commands {
+                partition::apply(&mut state, self, command)?;
+            }
+            self.state = state;
+        }
+        self.last = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
+        Ok(())
+    }
+
+    fn row(
+        &self,
+        changes: &Changes,
+        generation: Generation,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, String> {
+        match changes.get(key) {
+            Some(row) => Ok(row.clone()),
+            None => self
+                .store
+                .row(self.partition, generation, key)
+                .map_err(|error| self.store.describe(&error)),
+        }
+    }
+}
+
+/// Where reading stopped, given the last key that was read. No key is empty.
+fn place_after(last: &[u8]) -> String {
+    match last.is_empty() {
+        true => "from its first key".to_owned(),
+        false => format!("after the key \"{}\"", last.escape_ascii()),
+    }
+}
+
+impl Records for Replay<'_> {
+    type Error = String;
+
+    fn head(&self, key: &[u8]) -> Result<Option<RecordHead>, String> {
+        Ok(self.record(key)?.as_ref().map(Record::head))
+    }
+
+    fn record(&self, key: &[u8]) -> Result<Option<Record>, String> {
+        let row = self.row(&self.records, self.record.generation, key)?;
+        row.map(Record::decode).transpose().map_err(|error| error.to_string())
+    }
+
+    fn put(&mut self, key: Bytes, record: Record) {
+        self.records.insert(key, Some(record.encode()));
+    }
+
+    fn delete(&mut self, key: Bytes) {
+        self.records.insert(key, None);
+    }
+
+    fn memory(&self, row: &[u8]) -> Result<Option<Memory>, String> {
+        let row = self.row(&self.system, self.record.generation.system(), row)?;
+        row.as_deref().map(Memory::decode).transpose().map_err(|error| error.to_string())
+    }
+
+    fn put_system(&mut self, row: Bytes, value: Bytes) {
+        self.system.insert(row, Some(value));
+    }
+
+    fn delete_system(&mut self, row: Bytes) {
+        self.system.insert(row, None);
+    }
+}

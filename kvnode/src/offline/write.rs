@@ -1,0 +1,106 @@
+//! Writes records to a new backup directory.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use backup::layout::{RANGE_BYTES_MAX, chunk_path, manifest_path, name_and_bytes};
+use backup::{
+    ChunkFile, ContentDigest, Cutter, Item, Layer, Manifest, RangeContent, RangeEntry, Sorter,
+};
+use kvapi::moment::utc;
+
+use super::Error;
+use crate::clock;
+
+/// Memory for sorting; the rest goes to nameless files in the backup's directory.
+const SORTED_BYTES_MAX: usize = 256 << 20;
+
+pub(super) struct Writer {
+    directory: PathBuf,
+    sorter: Sorter,
+    cutter: Cutter,
+    ranges: Vec<RangeEntry>,
+}
+
+/// The target must be empty, because `kvctl backup prune` could delete chunks from a shared one meanwhile.
+pub(super) fn check_target(target: &Path, sources: &[PathBuf]) -> Result<(), Error> {
+    let shown = target.display();
+    let absolute =
+        std::path::absolute(target).map_err(|error| Error::Write(target.to_owned(), error))?;
+    let existing =
+        absolute.ancestors().find_map(|it| fs::canonicalize(it).ok()).unwrap_or_default();
+    if sources.iter().filter_map(|it| fs::canonicalize(it).ok()).any(|it| existing.starts_with(it))
+    {
+        return Err(Error::Usage(format!("--to {shown} is inside a data directory")));
+    }
+    let is_used =
+        |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|it| it.file_name() != "lost+found");
+    match fs::read_dir(target).map(|mut entries| entries.any(is_used)) {
+        Ok(true) => Err(Error::Usage(format!("--to {shown} is not empty: name a new directory"))),
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(Error::Write(target.to_owned(), error))
+        }
+        Ok(false) | Err(_) => Ok(()),
+    }
+}
+
+impl Writer {
+    pub fn create(directory: &Path) -> io::Result<Self> {
+        fs::create_dir_all(directory)?;
+        let (sorter, cutter) = (sorter(directory), Cutter::new(RANGE_BYTES_MAX));
+        Ok(Self { directory: directory.to_owned(), sorter, cutter, ranges: Vec::new() })
+    }
+
+    pub fn push(&mut self, item: Item) -> io::Result<()> {
+        self.sorter.push(item)
+    }
+
+    /// Writes out what has been pushed. Later records must have higher positions.
+    pub fn write_sorted(&mut self) -> io::Result<()> {
+        for item in std::mem::replace(&mut self.sorter, sorter(&self.directory)).finish()? {
+            for range in self.cutter.push(item?) {
+                self.ranges.push(write_range(&self.directory, range)?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the rest, and the manifest once all chunks are durable. Returns the backup's name.
+    pub fn finish(mut self, manifest: &mut Manifest) -> io::Result<String> {
+        self.write_sorted()?;
+        let Self { directory, cutter, ranges, .. } = self;
+        manifest.ranges = ranges;
+        manifest
+            .ranges
+            .extend(cutter.finish().map(|range| write_range(&directory, range)).transpose()?);
+        manifest.ranges.iter().for_each(|range| manifest.content.merge(&range.content));
+        manifest.ended_ms = clock::wall_ms();
+        let sync = || Ok::<_, io::Error>(rustix::fs::syncfs(File::open(&directory)?)?);
+        sync()?;
+        // A manifest that is cut short does not match the checksum in its name.
+        let (name, bytes) = name_and_bytes(manifest, &utc(manifest.began_ms));
+        write_file(&directory.join(manifest_path(&name)), &bytes)?;
+        sync().map(|()| name)
+    }
+}
+
+fn sorter(directory: &Path) -> Sorter {
+    Sorter::new(SORTED_BYTES_MAX, directory.to_owned())
+}
+
+fn write_range(
+    directory: &Path,
+    RangeContent { range, items }: RangeContent,
+) -> io::Result<RangeEntry> {
+    let mut content = ContentDigest::default();
+    items.iter().for_each(|item| content.add(item.as_bytes()));
+    let ChunkFile { id, bytes } = ChunkFile::pack(&items);
+    write_file(&directory.join(chunk_path(id)), &bytes)?;
+    Ok(RangeEntry { range, content, chunks: vec![Layer { id, bytes: bytes.len() as u64 }] })
+}
+
+fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    fs::write(path, bytes)
+}

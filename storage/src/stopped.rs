@@ -1,0 +1,384 @@
+//! Reads the data directory of a stopped node, of any format version, without changing it.
+//!
+//! RocksDB opens a temporary directory instead. Table and blob files, which it never modifies, are symbolic links there,
+//! and all other files are copies. So a damaged log can be cut, and what precedes the damage can be read.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::ops::ControlFlow;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+use kvcore::cluster::{ClusterState, Recovery};
+use kvcore::codec::DecodeError;
+use kvcore::storage::{Progress, ReplicaRecord};
+use kvcore::{ClusterId, Generation, GroupId, Level, LogIndex, Revision};
+use librocksdb_sys as ffi;
+use placement::{PartitionBits, PartitionId, RingSnapshot};
+use raft::eraftpb::Entry;
+use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamily, DB, DBRawIterator, DBRecoveryMode};
+use tempfile::TempDir;
+
+use super::boot::parse_index;
+use super::error::{Damage, OpenError, StorageError, chain};
+use super::identity::{self, FORMAT_FILE, LOCK_FILE, STORE};
+use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange, MetaKey};
+use super::options::{self, StorageSettings};
+use super::read_point::scan_options;
+use super::wal::{self, WalError};
+use super::{codec, manifest, outdated, synced};
+
+/// The name of the temporary directory, the shadow.
+const SHADOW_PREFIX: &str = "ringkv-store-";
+const SHADOW_RANDOM_BYTES: usize = 6;
+
+/// The store of a stopped node. The node cannot start while this exists.
+#[derive(Debug)]
+pub struct StoppedStore {
+    // Declared first, so that it is closed before its directory is removed.
+    db: DB,
+    _shadow: TempDir,
+    _lock: Option<File>,
+    /// The data directory.
+    pub path: PathBuf,
+    /// What it knows of its cluster; `None` if it never belonged to one.
+    pub cluster: Option<StoppedCluster>,
+    /// Its replicas of partitions.
+    pub replicas: BTreeMap<PartitionId, (ReplicaRecord, Progress)>,
+    /// Why it may lack writes that its node had acknowledged.
+    pub losses: Vec<String>,
+}
+
+/// What a stopped node knew of its cluster.
+#[derive(Clone, Debug)]
+pub struct StoppedCluster {
+    /// The cluster.
+    pub id: ClusterId,
+    /// Its number of partitions.
+    pub bits: PartitionBits,
+    /// Whether it places keys by the hash that this version uses.
+    pub has_current_hash: bool,
+    /// Its recoveries, oldest first.
+    pub recoveries: Vec<Recovery>,
+    revision: Revision,
+}
+
+impl StoppedStore {
+    /// Whether a directory is a node's, and whether it still has a store.
+    #[must_use]
+    pub fn look_at(path: &Path) -> (bool, bool) {
+        (path.join(FORMAT_FILE).exists(), identity::Directory::holds_store(path))
+    }
+
+    /// Opens a data directory. The temporary directory needs space for its write-ahead log, twice.
+    ///
+    /// # Errors
+    /// [`OpenError`]; [`OpenError::Damaged`] if nothing of it can be trusted.
+    pub fn open(path: &Path) -> Result<Self, OpenError> {
+        let io = |source| OpenError::Io {
+            what: "reading data directory",
+            path: path.to_owned(),
+            source,
+        };
+        let damaged = |source| OpenError::Damaged { path: path.to_owned(), source };
+        let level = identity::level_of(path, &fs::read(path.join(FORMAT_FILE)).map_err(io)?)?;
+        let lock = File::open(path.join(LOCK_FILE)).ok();
+        if let Some(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
+            return Err(OpenError::Locked { path: path.to_owned() });
+        }
+        let mut losses = Vec::new();
+        if outdated::is_marked(path) {
+            losses.push("it is marked as having lost writes".to_owned());
+        }
+        // Earlier versions wrote no marks.
+        for name in [synced::WAL, synced::MANIFEST] {
+            if level >= Level::SIXTH && synced::mark(path, name).is_none() {
+                losses.push(format!(
+                    "{name} is missing or damaged, so a truncated log would go unnoticed"
+                ));
+            }
+        }
+        let prepare = |losses: &mut Vec<String>| {
+            let shadow = tempfile::Builder::new()
+                .prefix(SHADOW_PREFIX)
+                .rand_bytes(SHADOW_RANDOM_BYTES)
+                .tempdir()
+                .map_err(|source| OpenError::Io {
+                    what: "creating a directory in TMPDIR,",
+                    path: std::env::temp_dir(),
+                    source,
+                })?;
+            fill_shadow(shadow.path(), &path.join(STORE)).map_err(io)?;
+            manifest::prepare(shadow.path(), synced::mark(path, synced::MANIFEST)).map_err(
+                |error| match error {
+                    WalError::Damage(damage) => damaged(Damage::Manifest(damage)),
+                    WalError::Io(error) => io(error),
+                },
+            )?;
+            let cut =
+                wal::cut_at_damage(shadow.path(), synced::mark(path, synced::WAL)).map_err(io)?;
+            losses.extend(cut.map(|it| {
+                format!("its write-ahead log {:06}.log is damaged from byte {}", it.log, it.offset)
+            }));
+            Ok::<_, OpenError>(shadow)
+        };
+        let mut shadow = prepare(&mut losses)?;
+        let db = match open_engine(shadow.path(), Strictness::AsNode) {
+            Ok(db) => db,
+            Err(error) => {
+                losses.push(with_original_paths(error.as_ref(), path));
+                shadow = prepare(&mut Vec::new())?;
+                open_engine(shadow.path(), Strictness::UpToDamage)
+                    .map_err(|_| damaged(Damage::Engine(error)))?
+            }
+        };
+        let (cluster, replicas) = (None, BTreeMap::new());
+        let mut store = Self {
+            db,
+            _shadow: shadow,
+            _lock: lock,
+            path: path.to_owned(),
+            cluster,
+            replicas,
+            losses,
+        };
+        store.read_meta().map_err(|error| OpenError::of_value(path, error))?;
+        Ok(store)
+    }
+
+    /// Describes an error of this store, with the paths of the original files.
+    #[must_use]
+    pub fn describe(&self, error: &StorageError) -> String {
+        with_original_paths(&chain(error), &self.path)
+    }
+
+    /// The entries of a partition's log after this index, up to the first that is missing or unreadable.
+    #[must_use]
+    pub fn entries_after(
+        &self,
+        partition: PartitionId,
+        index: LogIndex,
+    ) -> (Vec<Entry>, Option<StorageError>) {
+        let (group, mut entries) = (GroupId::of_partition(partition), Vec::new());
+        let mut read = || {
+            let mut rows =
+                self.scan(Family::Log, keys::log_range(group, index.next(), LogIndex(u64::MAX)));
+            let mut expected = index.next();
+            while let Some((key, value)) = rows.item() {
+                if parse_index(key)? != expected {
+                    return Err(StorageError::contradiction(
+                        Family::Log,
+                        key,
+                        format!("entry {expected} is missing"),
+                    ));
+                }
+                entries.push(codec::decode_entry(group, expected, value)?);
+                expected = expected.next();
+                rows.next();
+            }
+            rows.status().map_err(StorageError::engine("reading the log"))
+        };
+        let error = read().err();
+        (entries, error)
+    }
+
+    /// A stored row.
+    ///
+    /// # Errors
+    /// [`StorageError`] when it cannot be read.
+    pub fn row(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        key: &[u8],
+    ) -> Result<Option<Bytes>, StorageError> {
+        let row = self.db.get_cf(self.family(Family::Data), keys::data(partition, generation, key));
+        Ok(row.map_err(StorageError::engine("reading a record"))?.map(Bytes::from))
+    }
+
+    /// Shows the rows of a generation in the order of their keys, until `see` breaks off.
+    ///
+    /// # Errors
+    /// [`StorageError`] at the first row that cannot be read.
+    pub fn rows<B>(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        mut see: impl FnMut(&[u8], &[u8]) -> ControlFlow<B>,
+    ) -> Result<ControlFlow<B>, StorageError> {
+        let mut rows = self.scan(Family::Data, keys::data_range(partition, generation));
+        while let Some((key, row)) = rows.item() {
+            if let ControlFlow::Break(reason) = see(&key[DATA_PREFIX_BYTES..], row) {
+                return Ok(ControlFlow::Break(reason));
+            }
+            rows.next();
+        }
+        rows.status().map_err(StorageError::engine("reading a partition"))?;
+        Ok(ControlFlow::Continue(()))
+    }
+
+    /// Shows the keys of a generation and reads no value, so that a damaged blob file does not end the walk. Returns
+    /// whether all keys could be read.
+    ///
+    /// # Errors
+    /// The first error of `see`.
+    #[expect(unsafe_code, reason = "the wrapper cannot iterate without reading values")]
+    pub fn keys<E>(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        mut see: impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<bool, E> {
+        let KeyRange { from, to } = keys::data_range(partition, generation);
+        // SAFETY: the store, its column family and `to` outlive the iterator, and so do the options. A key is used only
+        // until the iterator moves. RocksDB allocates the error's text, which is freed here.
+        unsafe {
+            let options = ffi::rocksdb_readoptions_create();
+            ffi::rocksdb_readoptions_set_allow_unprepared_value(options, 1);
+            ffi::rocksdb_readoptions_set_iterate_upper_bound(options, to.as_ptr().cast(), to.len());
+            let rows = ffi::rocksdb_create_iterator_cf(
+                self.db.as_raw_ptr(),
+                options,
+                self.family(Family::Data).inner(),
+            );
+            ffi::rocksdb_iter_seek(rows, from.as_ptr().cast(), from.len());
+            let mut seen = Ok(());
+            while seen.is_ok() && ffi::rocksdb_iter_valid(rows) != 0 {
+                let mut length = 0;
+                let key = ffi::rocksdb_iter_key(rows, &raw mut length);
+                seen =
+                    see(&std::slice::from_raw_parts(key.cast::<u8>(), length)[DATA_PREFIX_BYTES..]);
+                ffi::rocksdb_iter_next(rows);
+            }
+            let mut error = std::ptr::null_mut();
+            ffi::rocksdb_iter_get_error(rows, &raw mut error);
+            let is_complete = error.is_null();
+            ffi::rocksdb_free(error.cast());
+            ffi::rocksdb_iter_destroy(rows);
+            ffi::rocksdb_readoptions_destroy(options);
+            seen.map(|()| is_complete)
+        }
+    }
+
+    fn read_meta(&mut self) -> Result<(), StorageError> {
+        let (mut records, mut progress) = (BTreeMap::new(), BTreeMap::new());
+        let mut views = Vec::new();
+        let mut rows = self.db.raw_iterator_cf(self.family(Family::Meta));
+        rows.seek_to_first();
+        while let Some((key, value)) = rows.item() {
+            match keys::parse_meta(key) {
+                Some(MetaKey::View | MetaKey::Cluster | MetaKey::AcceptedView) => {
+                    views.push(
+                        cluster_of(value)
+                            .map_err(|error| StorageError::value(Family::Meta, key, error))?,
+                    );
+                }
+                Some(MetaKey::Replica(group)) => {
+                    drop(records.insert(group, codec::decode::<ReplicaRecord>(key, value)?))
+                }
+                Some(MetaKey::Progress(group)) => {
+                    progress.extend([(group, codec::decode::<Progress>(key, value)?)])
+                }
+                Some(_) | None => {}
+            }
+            rows.next();
+        }
+        rows.status().map_err(StorageError::engine("reading the node's state"))?;
+        drop(rows);
+        self.cluster = views.into_iter().max_by_key(|view| view.revision);
+        let replica = |(group, record): (GroupId, _)| {
+            Some((group.partition()?, (record, *progress.get(&group)?)))
+        };
+        self.replicas = records.into_iter().filter_map(replica).collect();
+        Ok(())
+    }
+
+    fn scan(&self, family: Family, range: KeyRange) -> DBRawIterator<'_> {
+        let mut rows = self.db.raw_iterator_cf_opt(self.family(family), scan_options(range));
+        rows.seek_to_first();
+        rows
+    }
+
+    fn family(&self, family: Family) -> &ColumnFamily {
+        self.db.cf_handle(family.name()).expect("opened with every column family")
+    }
+}
+
+/// Reads a stored cluster state. Of one with another hash only the start is read; such clusters had no recoveries.
+fn cluster_of(bytes: &[u8]) -> Result<StoppedCluster, DecodeError> {
+    match kvcore::codec::decode::<ClusterState>(bytes) {
+        Ok(ClusterState { cluster: id, revision, ring, recoveries, .. }) => Ok(StoppedCluster {
+            id,
+            bits: ring.partition_bits(),
+            has_current_hash: true,
+            recoveries,
+            revision,
+        }),
+        Err(DecodeError::Ring(_)) => {
+            let (id, revision, ring): (_, _, Bytes) = kvcore::codec::decode_start(bytes)?;
+            let bits = RingSnapshot::partition_bits_of(&ring).map_err(DecodeError::Ring)?;
+            Ok(StoppedCluster {
+                id,
+                bits,
+                has_current_hash: false,
+                recoveries: Vec::new(),
+                revision,
+            })
+        }
+        Err(error) => Err(error),
+    }
+}
+
+fn fill_shadow(shadow: &Path, store: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(fs::canonicalize(store)?)? {
+        let entry = entry?;
+        let (name, target) = (entry.file_name(), shadow.join(entry.file_name()));
+        let name = name.to_string_lossy();
+        if name.ends_with(".sst") || name.ends_with(".blob") {
+            symlink(entry.path(), target)?;
+        } else if name.ends_with(".log") || name.starts_with("MANIFEST-") || name == "CURRENT" {
+            // Not `fs::copy`, which would keep a file read-only.
+            io::copy(&mut File::open(entry.path())?, &mut File::create(target)?)?;
+        }
+    }
+    Ok(())
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Strictness {
+    AsNode,
+    /// Replays the log up to its first damage, and fails only the reads of a table file that is damaged or missing.
+    UpToDamage,
+}
+
+fn open_engine(shadow: &Path, strictness: Strictness) -> Result<DB, rocksdb::Error> {
+    // Many directories may be open at once.
+    let settings = StorageSettings {
+        block_cache_bytes: 8 << 20,
+        memtable_bytes: 64 << 20,
+        open_files_max: 64,
+        ..StorageSettings::default()
+    };
+    let mut options = options::database(&settings, false)?;
+    if strictness == Strictness::UpToDamage {
+        options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+        options.set_track_and_verify_wals_in_manifest(false);
+        options.set_paranoid_checks(false);
+    }
+    DB::open_cf_descriptors(&options, shadow, options::families(&settings, false, Level::FIRST)?)
+}
+
+/// Replaces the path of a shadow in a message by that of the store.
+#[must_use]
+pub fn with_original_paths(text: &str, directory: &Path) -> String {
+    let shadow = std::env::temp_dir().join(SHADOW_PREFIX);
+    let mut parts =
+        text.split(&*shadow.to_string_lossy()).map(str::to_owned).collect::<Vec<_>>().into_iter();
+    let first = parts.next().unwrap_or_default();
+    let store = directory.join(STORE);
+    parts.fold(first, |text, part| {
+        format!("{text}{}{}", store.display(), part.get(SHADOW_RANDOM_BYTES..).unwrap_or_default())
+    })
+}
