@@ -130,6 +130,7 @@ impl StoppedStore {
             Err(error) => {
                 losses.push(with_original_paths(error.as_ref(), path));
                 shadow = prepare(&mut Vec::new())?;
+                wal::cut_at_gap(shadow.path()).map_err(io)?;
                 open_engine(shadow.path(), Strictness::UpToDamage)
                     .map_err(|_| damaged(Damage::Engine(error)))?
             }

@@ -110,6 +110,24 @@ pub(super) fn cut_at_damage(
     }
 }
 
+/// Cuts the log at its first gap: a record that is not intact, or writes that the next file says are missing. Without
+/// paranoid checks, RocksDB would skip the gap and replay what follows. Only for a copy of a store.
+pub(super) fn cut_at_gap(store: &Path) -> io::Result<()> {
+    let mut previous: Option<Position> = None;
+    for (log, path) in logs(store)? {
+        if let (Some(end), Some(expected)) = (previous, predecessor(&path)?)
+            && end < expected
+        {
+            return cut(store, end);
+        }
+        if let Some((offset, _)) = first_flaw(File::open(&path)?, 0)? {
+            return cut(store, Position { log, offset });
+        }
+        previous = Some(Position { log, offset: fs::metadata(&path)?.len() });
+    }
+    Ok(())
+}
+
 /// Where the last write ends now.
 ///
 /// A newer file without writes does not count. It gets its first record before syncs know of it; and after a write for which

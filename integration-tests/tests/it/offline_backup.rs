@@ -121,6 +121,9 @@ async fn damage_is_named_and_other_replicas_make_up_for_it() -> anyhow::Result<(
     let partly = restored(&made).await?;
     let (old, new) = (count(&partly, "old").await?, count(&partly, "new").await?);
     ensure!(old > 0 && new > 0 && old + new == KEYS, "{old} old and {new} new keys");
+    let listed = kvctl_ok(&partly, &["scan", "--values", "k"]).await?;
+    let has_gap = (0..new).any(|number| !listed.contains(&format!("k{number}\tnew")));
+    ensure!(!has_gap, "writes after the damage were replayed: {listed}");
     partly.finish()?;
 
     // The properties of a table file name its column family.

@@ -103,7 +103,12 @@ impl<'a> History<'a> {
             Replay::of(member.store, partition).filter(|it| it.remnant().rank().is_some())
         };
         let mut replays: Vec<_> = self.members.iter().filter_map(replay).collect();
-        replays.sort_by_key(|replay| Reverse(replay.remnant().rank()));
+        replays.sort_by_key(|replay| Reverse((replay.remnant().rank(), replay.is_intact)));
+        // A replica with a damaged log may claim entries whose writes it has lost. An intact majority does not need it.
+        if replays.iter().find(|it| it.is_intact).is_some_and(|it| has_majority(it, replays.iter()))
+        {
+            replays.sort_by_key(|replay| !replay.is_intact);
+        }
         let mut unreadable = Vec::new();
         while !replays.is_empty() {
             let replay = replays.remove(0);
