@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::{StreamExt, stream};
 use kvapi::Client;
 use kvapi::upkeep::{FINISH_UPGRADE_PATH, FinishUpgradeAnswer, FinishUpgradeRequest};
 use serde::Deserialize;
@@ -12,6 +13,7 @@ use crate::output::{self, Format};
 
 /// Time for a node to say what it supports.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const NODES_AT_ONCE: usize = 8;
 
 /// Arguments of `upgrade`.
 #[derive(Debug, clap::Args)]
@@ -51,6 +53,8 @@ pub async fn run(
             );
             return Err(Failure::new(Exit::Conflict, message).with_hint("kvctl status"));
         }
+    } else {
+        refresh_nodes(globals).await;
     }
     match globals.output {
         Format::Json => output::json(&answer),
@@ -59,6 +63,17 @@ pub async fn run(
         }
         Format::Table => output::text(&format!("feature level {before} -> {feature_level}\n")),
     }
+}
+
+/// Makes each node fetch the new level by asking for its status, so that the next command can rely on the level. A node
+/// that does not respond learns of it on its own.
+async fn refresh_nodes(globals: &Globals) {
+    let Ok(status) = globals.client().status().await else { return };
+    let endpoints = status.nodes.iter().filter_map(|node| node.client_address.parse().ok());
+    let refresh = async |endpoint| {
+        let _ = Client::new(&[endpoint], globals.options_within(ANSWER_TIMEOUT)).status().await;
+    };
+    stream::iter(endpoints).for_each_concurrent(NODES_AT_ONCE, refresh).await;
 }
 
 /// Names of the nodes that support a newer feature level than this, of those that answer.
