@@ -136,6 +136,26 @@ groups:
           summary: Copies of a partition differ, so one of them has wrong data.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvcopiesdiffer
 
+      # Five minutes: nodes that are restored from snapshots may disagree until all of them have started.
+      - alert: RingkvHistoryDiffers
+        expr: max by (cluster, job, instance) (ringkv_alarms_active{code="history-differs"}) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has replicas with writes that the cluster lacks, and does not serve them."
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvhistorydiffers
+
+      # Immediately: these alarms report events, and end after an hour.
+      - alert: RingkvDuplicateNode
+        expr: >-
+          max by (cluster, job, code) (
+            ringkv_alarms_active{code=~"duplicate-node|node-renamed|recovery-ignored|data-left-out"}
+          ) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A node has started from a copied or outdated data directory ({{ $labels.code }})."
+          runbook_url: https://ringkv.example/docs/runbooks.md#ringkvduplicatenode
+
       # An hour: the node copies the data anew from another one, which ends the alarm.
       - alert: RingkvUnreadableData
         expr: max by (cluster, job, instance) (ringkv_alarms_active{code="unreadable-data"}) > 0

@@ -170,6 +170,8 @@ tests:
     input_series:
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="not-repaired"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="replicas-differ"}', values: '0 1x1600' }
+      - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="history-differs"}', values: '0 1x1600' }
+      - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="duplicate-node"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="unreadable-data"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="disk-full"}', values: '0 1x1600' }
       - { series: 'ringkv_alarms_active{job="ringkv", instance="n1", code="credentials-unusable"}', values: '0 1x1600' }
@@ -186,14 +188,17 @@ tests:
         eval_time: 2m
         exp_samples:
           - { labels: '{alertname="RingkvCopiesDiffer"}', value: 1 }
+          - { labels: '{alertname="RingkvDuplicateNode"}', value: 1 }
           - { labels: '{alertname="RingkvNotRepaired"}', value: 1 }
       - <<: *firing
         eval_time: 25h
         exp_samples:
           - { labels: '{alertname="RingkvCopiesDiffer"}', value: 1 }
+          - { labels: '{alertname="RingkvDuplicateNode"}', value: 1 }
           - { labels: '{alertname="RingkvDiskFull"}', value: 1 }
           - { labels: '{alertname="RingkvEpochNotAdopted"}', value: 1 }
           - { labels: '{alertname="RingkvFaultyMember"}', value: 1 }
+          - { labels: '{alertname="RingkvHistoryDiffers"}', value: 1 }
           - { labels: '{alertname="RingkvMembershipUnavailable"}', value: 1 }
           - { labels: '{alertname="RingkvNodeMisconfigured"}', value: 1 }
           - { labels: '{alertname="RingkvNotRepaired"}', value: 1 }

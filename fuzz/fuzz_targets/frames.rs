@@ -28,7 +28,7 @@ fuzz_target!(|input: &[u8]| {
 fn read(Frame { kind, sender: _, body }: &Frame) {
     let mut again = Vec::new();
     match kind {
-        FrameKind::Hello | FrameKind::HelloAnswer => {}
+        FrameKind::Hello | FrameKind::HelloAnswer | FrameKind::Meeting => {}
         FrameKind::Messages => {
             let Ok(messages) = parse_messages(body) else { return };
             for message in &messages {

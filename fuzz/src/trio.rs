@@ -122,6 +122,7 @@ impl Trio {
 
 fn boot(number: usize, disk: Disk, settings: &Settings, now: Time) -> Node {
     let config = CoreConfig {
+        provenance: kvcore::identity::Provenance::default(),
         node: node_id(number),
         settings: settings.clone(),
         faults: Faults::NONE,
@@ -205,6 +206,7 @@ impl Disk {
             bytes: 1,
             checksum: 1,
             system_chunks: 0,
+            tenures: record.tenures.clone(),
         };
         Some(BuiltSnapshot { position: progress.applied, manifest })
     }

@@ -185,6 +185,20 @@ impl Cluster {
         Ok(index)
     }
 
+    /// Adds a machine with a snapshot of a node's disk, its zone and its seeds. It is not started. Returns its position.
+    pub fn add_clone(&mut self, of: usize, name: &str) -> anyhow::Result<usize> {
+        let (index, original) = (self.nodes.len(), self.node(of));
+        let root = self.directory().join(format!("machine{index}"));
+        let mut clone =
+            Node::new(&root, name.to_owned(), original.zone.clone(), original.program())?;
+        original.snapshot(&clone.data_dir)?;
+        clone.set_arguments(
+            self.arguments_with(&self.nodes.iter().map(Node::peer_address).collect::<Vec<_>>()),
+        );
+        self.nodes.push(clone);
+        Ok(index)
+    }
+
     /// Gives a node other arguments of its own, from its next start on.
     pub fn set_own_arguments(&mut self, index: usize, own: &[&str]) {
         self.nodes[index].set_own_arguments(own);

@@ -133,6 +133,7 @@ impl Large {
         };
         for number in 0..=founders {
             let config = CoreConfig {
+                provenance: kvcore::identity::Provenance::default(),
                 node: node_id(number, 0),
                 settings: Settings::default(),
                 faults: Faults::NONE,
@@ -227,6 +228,9 @@ impl Large {
                 self.elections += 1;
                 self.leaders.insert(group, number);
             }
+            effect @ (Effect::SetAside { .. } | Effect::RecoveryIgnored(_) | Effect::Fenced(_)) => {
+                panic!("n{number}: {effect:?}")
+            }
             Effect::Alarm(alarm) => panic!("n{number}: {alarm}"),
             Effect::MessageRefused { why, .. } => panic!("n{number}: {why}"),
             Effect::Prefetch(_) => unreachable!("all rows of these disks are in memory"),
@@ -249,6 +253,7 @@ impl Large {
         let table = self.nodes[number].disk.visible().replicas.get(&group)?;
         let manifest = SnapshotManifest {
             system_chunks: 0,
+            tenures: table.record.tenures.clone(),
             id: SnapshotId(self.snapshots),
             source: node_id(number, 0),
             configuration: table.record.configuration.clone(),
@@ -289,7 +294,9 @@ impl Large {
             PeerMessage::ViewChanges { changes, .. } => ("changes", of(codec::encode(changes)) + 8),
             PeerMessage::Report(reports) => ("reports", of(codec::encode(reports))),
             PeerMessage::Digest { digest, .. } => ("digests", of(codec::encode(digest))),
+            PeerMessage::Outline { outline, .. } => ("outlines", of(codec::encode(outline)) + 20),
             PeerMessage::ViewRequest { .. }
+            | PeerMessage::OutlineRequest { .. }
             | PeerMessage::SnapshotFailed { .. }
             | PeerMessage::SnapshotTaking { .. }
             | PeerMessage::Destroy { .. }

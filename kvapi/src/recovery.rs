@@ -54,6 +54,19 @@ pub struct RecoveryRequest {
     pub gone: Vec<NodeName>,
 }
 
+/// A [`RecoveryRequest`] that can also restart partitions of which no replica is left.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RestartingRecoveryRequest {
+    /// The nodes to evict, as they were reviewed. They must never serve again.
+    #[schema(value_type = Vec<Name>)]
+    pub gone: Vec<NodeName>,
+    /// Partitions without a replica that restart with no keys. Needs feature level 8.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<u32>)]
+    pub restart_empty: Vec<PartitionId>,
+}
+
 /// The answer of `POST /v1/admin/recovery`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RecoveryAnswer {

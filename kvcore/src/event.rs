@@ -8,9 +8,10 @@ use placement::{NodeId, PartitionId};
 use raft::eraftpb::Entry;
 use thiserror::Error;
 
-use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterState};
+use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterState, RecoveryName};
 use crate::faults::Hold;
 use crate::flow::{Limit, Load, Pressure};
+use crate::identity::{Fence, Incarnation};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
 use crate::message::{CopyFailure, DiskRoom, Implausible, PeerMessage};
 use crate::partition::{Command, PartitionDigest, PartitionState, RowRead, WriteOutcome};
@@ -152,6 +153,15 @@ pub enum Event<R> {
         /// Whom to answer.
         reply: R,
     },
+    /// Another incarnation of a peer was admitted. Its messages follow this event.
+    PeerAdmitted {
+        /// The peer.
+        node: NodeId,
+        /// The incarnation.
+        incarnation: Incarnation,
+    },
+    /// The node is fenced: the core serves, sends and writes nothing any more.
+    Fence,
     /// The node is about to stop: give every leadership away and take none.
     HandOver,
     /// How many of the requests that reached this node lately came by an outdated route.
@@ -320,6 +330,15 @@ pub enum Effect<R> {
         /// The group.
         group: GroupId,
     },
+    /// A replica's log contradicts its leader's. It keeps its data and serves nothing.
+    SetAside {
+        /// The group.
+        group: GroupId,
+    },
+    /// A view was ignored, because it contains a recovery by a copy of a node, or one that an operator overruled.
+    RecoveryIgnored(RecoveryName),
+    /// The node must record this and stop. The core does nothing after this turn.
+    Fenced(Fence),
     /// The write pressure on this node changed, or how well the node keeps up.
     LoadChanged(Load),
     /// Something that an operator must know of.

@@ -78,6 +78,10 @@ faults! {
     events_incomplete: bool = false,
     /// Digests that are computed say that one sub-range differs.
     corrupt_digest: bool = false,
+    /// A replica follows any leader, without comparing their logs.
+    logs_not_compared: bool = false,
+    /// Any view with a later recovery is believed, whatever it leaves out.
+    recoveries_believed: bool = false,
 }
 
 impl Default for Faults {

@@ -53,6 +53,27 @@ impl fmt::Display for ClusterId {
     }
 }
 
+/// One start of a node.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct Incarnation {
+    /// When an operator last declared its directory to be the node's, in unix milliseconds; 0 if never.
+    pub declared_ms: u64,
+    /// The number of the start, from 1.
+    pub start: u64,
+    /// Drawn at random for this start.
+    pub id: u64,
+}
+
+impl Incarnation {
+    /// Whether both are the same start of two copies of a directory.
+    #[must_use]
+    pub fn is_sibling_of(self, other: Self) -> bool {
+        (self.declared_ms, self.start) == (other.declared_ms, other.start) && self.id != other.id
+    }
+}
+
 /// Identifies a Raft group: group 0 replicates the cluster state, group `p + 1` partition `p`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]

@@ -13,6 +13,7 @@
 //! | 5 | backups can be restored, a cluster can be made read-only and mirrored, and nodes tell each other what they served |
 //! | 6 | a partition that loses its majority while two plans move it can be recovered, and its nodes are waited for |
 //! | 7 | large values are kept in blob files, nodes report their write pressure, and operators can start compactions |
+//! | 8 | nodes admit one incarnation of each peer, followers compare logs with their leader, and recoveries have IDs |
 
 use std::fmt;
 
@@ -54,8 +55,11 @@ impl Level {
     /// The level since which large values are kept in blob files, nodes report their write pressure, and operators can
     /// start compactions.
     pub const SEVENTH: Self = Self(7);
+    /// The level since which nodes admit one incarnation of each peer, followers compare logs with their leader, and
+    /// recoveries have IDs.
+    pub const EIGHTH: Self = Self(8);
     /// The newest level that this program supports. It supports all earlier ones, too.
-    pub const NEWEST: Self = Self::SEVENTH;
+    pub const NEWEST: Self = Self::EIGHTH;
 
     /// Its number.
     #[must_use]

@@ -12,6 +12,7 @@ use crate::cluster::{ClusterState, ViewChange};
 use crate::codec::Since;
 use crate::flow::Load;
 use crate::ids::{GroupId, LogIndex, ReplicaId, Revision, Term};
+use crate::outline::Outline;
 use crate::partition::PartitionDigest;
 use crate::time::Time;
 
@@ -110,6 +111,24 @@ pub enum PeerMessage {
         replica: ReplicaId,
         /// How far it is.
         progress: CopyProgress,
+    },
+    /// A replica wants the outline of its leader's log. Since feature level 8.
+    OutlineRequest {
+        /// The group.
+        group: GroupId,
+        /// The replica that asks.
+        from: ReplicaId,
+    },
+    /// The outline of a leader's log. Since feature level 8.
+    Outline {
+        /// The group.
+        group: GroupId,
+        /// The leader.
+        from: ReplicaId,
+        /// The receiver's replica.
+        to: ReplicaId,
+        /// The outline.
+        outline: Outline,
     },
 }
 

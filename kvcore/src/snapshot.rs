@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::codec::Since;
 use crate::configuration::Configuration;
 use crate::ids::{LogPosition, SnapshotId};
+use crate::outline::Tenure;
 use crate::partition::PartitionState;
 
 /// A partition's snapshot, ready to be offered.
@@ -37,6 +38,9 @@ pub struct SnapshotManifest {
     /// How many of the chunks, the last ones, hold rows that no client sees.
     #[serde(with = "Since::<3>")]
     pub system_chunks: u32,
+    /// The last tenures up to the snapshot's index.
+    #[serde(with = "Since::<8>")]
+    pub tenures: Vec<Tenure>,
 }
 
 impl SnapshotManifest {

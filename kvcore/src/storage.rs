@@ -16,6 +16,7 @@ use crate::cluster::{ClusterState, ViewChange};
 use crate::codec::Since;
 use crate::configuration::Configuration;
 use crate::ids::{Generation, GroupId, LogIndex, LogPosition, ReplicaId, Term};
+use crate::outline::Tenure;
 use crate::partition::{Need, PartitionState, RowKind, RowRead};
 use crate::snapshot::{BuiltSnapshot, SnapshotManifest};
 
@@ -37,6 +38,12 @@ pub struct ReplicaRecord {
     /// The last comparison of all copies.
     #[serde(with = "Since::<3>")]
     pub compared: Comparison,
+    /// The last tenures that were applied.
+    #[serde(with = "Since::<8>")]
+    pub tenures: Vec<Tenure>,
+    /// Whether the log contradicts that of a leader with a majority.
+    #[serde(with = "Since::<8>")]
+    pub is_set_aside: bool,
 }
 
 /// A comparison of all copies of a partition.

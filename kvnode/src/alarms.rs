@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use kvcore::GroupId;
 use kvcore::event::Alarm;
@@ -9,12 +10,41 @@ use metrics::counter;
 
 /// Alarms that are remembered for people to read.
 const ALARMS_MAX: usize = 64;
+/// Long enough for an alert to fire and for somebody to look. The log keeps the event.
+const NOTICE_LASTS: Duration = Duration::from_secs(3600);
 
 /// The last alarms of the core, newest last. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Alarms {
     last: Arc<Mutex<VecDeque<Alarm>>>,
     standing: Arc<Mutex<BTreeMap<Standing, String>>>,
+    notices: Arc<Mutex<BTreeMap<(Notice, String), Instant>>>,
+}
+
+/// Something that has happened, and is shown for [`NOTICE_LASTS`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Notice {
+    /// A process with the identity of a node was rejected.
+    DuplicateNode,
+    /// This node has started under a new name.
+    Renamed,
+    /// A recovery is not followed.
+    RecoveryIgnored,
+    /// A node has stopped with replicas that a recovery did not include.
+    DataLeftOut,
+}
+
+impl Notice {
+    /// The alarm's code.
+    #[must_use]
+    pub fn code(self) -> &'static str {
+        match self {
+            Self::DuplicateNode => "duplicate-node",
+            Self::Renamed => "node-renamed",
+            Self::RecoveryIgnored => "recovery-ignored",
+            Self::DataLeftOut => "data-left-out",
+        }
+    }
 }
 
 /// What is wrong for as long as this node finds it to be so.
@@ -85,6 +115,26 @@ impl Alarms {
         before != reason
     }
 
+    /// What has happened lately.
+    #[must_use]
+    pub fn notices(&self) -> Vec<(Notice, String)> {
+        let mut notices = self.notices.lock().unwrap_or_else(PoisonError::into_inner);
+        notices.retain(|_, at| at.elapsed() < NOTICE_LASTS);
+        notices.keys().cloned().collect()
+    }
+
+    /// Shows an event for a while, and logs it unless it is shown already.
+    pub(crate) fn notice(&self, what: Notice, detail: String) {
+        let mut notices = self.notices.lock().unwrap_or_else(PoisonError::into_inner);
+        notices.retain(|_, at| at.elapsed() < NOTICE_LASTS);
+        if notices.len() < ALARMS_MAX
+            && notices.insert((what, detail.clone()), Instant::now()).is_none()
+        {
+            counter!("ringkv_alarms_total").increment(1);
+            tracing::warn!(alarm = what.code(), "{detail}");
+        }
+    }
+
     pub(crate) fn raise(&self, alarm: Alarm) {
         counter!("ringkv_alarms_total").increment(1);
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
@@ -96,4 +146,13 @@ impl Alarms {
         }
         last.push_back(alarm);
     }
+}
+
+/// Partitions by their numbers; of many, only the first few.
+pub fn numbered(partitions: &[placement::PartitionId]) -> String {
+    const NAMED_MAX: usize = 16;
+    let noun = if partitions.len() == 1 { "partition" } else { "partitions" };
+    let named: Vec<String> = partitions.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+    let more = if partitions.len() > NAMED_MAX { ", ..." } else { "" };
+    format!("{noun} {}{more}", named.join(", "))
 }

@@ -13,10 +13,12 @@ use kvcore::cluster::ClusterCommand;
 use kvcore::group::{CopyState, GroupSummary};
 use kvcore::message::PeerMessage;
 use kvcore::partition::Command;
-use kvcore::{Event, GroupId, Refusal, ReplicaId, Reply};
+use kvcore::{Event, GroupId, Incarnation, Refusal, ReplicaId, Reply};
 use metrics::{Counter, counter};
 use placement::{Epoch, NodeId, PartitionId};
 use tokio::sync::oneshot;
+
+use crate::admission::CoreInbox;
 
 pub use budget::{Budget, Reservation};
 pub(crate) use reply::refusal_of;
@@ -164,6 +166,17 @@ impl CoreHandle {
     }
 }
 
+impl CoreInbox for CoreHandle {
+    fn peer_admitted(&self, node: NodeId, incarnation: Incarnation) {
+        self.tell(Event::PeerAdmitted { node, incarnation });
+    }
+
+    fn fence(&self) {
+        // The process is about to exit in any case.
+        self.hint(Event::Fence);
+    }
+}
+
 /// Ends the core's thread with whoever owns this, also where nobody waits for it.
 #[derive(Debug)]
 pub(crate) struct EndOnDrop(pub CoreHandle);
@@ -196,6 +209,8 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         | Event::DigestComputed { .. }
         | Event::ExpiredFound { .. }
         | Event::AdoptView(_)
+        | Event::PeerAdmitted { .. }
+        | Event::Fence
         | Event::HandOver
         | Event::Misrouted { .. }
         | Event::DiskRoom(_)

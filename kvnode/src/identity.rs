@@ -8,6 +8,7 @@ use kvcore::cluster::Registration;
 use placement::NodeId;
 use tokio::sync::watch;
 
+use crate::admission::Admissions;
 use crate::security::Credentials;
 use crate::view::ViewHandle;
 
@@ -17,6 +18,7 @@ pub struct LocalNode {
     shared: Arc<Shared>,
     view: ViewHandle,
     credentials: Option<Credentials>,
+    admissions: Admissions,
 }
 
 #[derive(Debug)]
@@ -35,7 +37,12 @@ impl LocalNode {
     pub fn new(registration: Registration, cluster: Option<ClusterId>, view: ViewHandle) -> Self {
         let (claimed, greetings) = Default::default();
         let shared = Shared { registration, cluster: OnceLock::new(), claimed, greetings };
-        let local = Self { shared: Arc::new(shared), view, credentials: None };
+        let local = Self {
+            shared: Arc::new(shared),
+            view,
+            credentials: None,
+            admissions: Admissions::default(),
+        };
         if let Some(cluster) = cluster {
             local.belongs_to(cluster);
         }
@@ -46,6 +53,18 @@ impl LocalNode {
     #[must_use]
     pub fn with_credentials(self, credentials: Option<Credentials>) -> Self {
         Self { credentials, ..self }
+    }
+
+    /// The same node, with the records of its data directory.
+    #[must_use]
+    pub fn with_admissions(self, admissions: Admissions) -> Self {
+        Self { admissions, ..self }
+    }
+
+    /// Its incarnation, and those of its peers.
+    #[must_use]
+    pub fn admissions(&self) -> &Admissions {
+        &self.admissions
     }
 
     /// How the node proves who it is; none if it need not.

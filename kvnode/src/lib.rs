@@ -3,6 +3,7 @@
 //! The core runs on one thread and owns all state of replication. Everything around it holds
 //! handles: a bounded queue into the core, tables that the core's thread publishes, and the store.
 
+pub mod admission;
 mod alarms;
 mod allocator;
 pub mod clock;

@@ -2,6 +2,7 @@
 
 mod compaction;
 mod credentials;
+mod fence;
 mod housekeeping;
 mod others;
 #[cfg(test)]
@@ -112,6 +113,9 @@ pub enum StartError {
     /// The store does not open.
     #[error(transparent)]
     Storage(#[from] OpenError),
+    /// The data directory is fenced.
+    #[error("{}", .0.explain(.1))]
+    Fenced(Box<crate::admission::Fenced>, PathBuf),
     /// The opening of the store was interrupted.
     #[error("the opening of the store was interrupted")]
     Interrupted(#[from] tokio::task::JoinError),
@@ -192,6 +196,7 @@ impl Node {
         let socket = listen::take(address).map_err(listen_failed)?;
         let listened = socket.local_addr().map_err(listen_failed)?;
 
+        fence::check(&config.data_dir)?;
         let (data_dir, storage) = (config.data_dir.clone(), config.storage.clone());
         let open = move || Database::open(&data_dir, storage);
         let (database, boot, identity) = tokio::task::spawn_blocking(open).await??;
@@ -207,13 +212,16 @@ impl Node {
             peer_address: config.peer_advertised.unwrap_or_else(|| listened.to_string()),
         };
         let view = ViewHandle::new();
+        let alarms = Alarms::default();
+        let (core, inputs) = CoreHandle::new();
+        let admissions = fence::admissions(&config.data_dir, &core, &alarms)?;
+        fence::announce_start(&admissions, boot.view.as_deref(), &registration, &alarms).await;
         let local = LocalNode::new(registration, identity.cluster, view.clone())
-            .with_credentials(config.credentials);
+            .with_credentials(config.credentials)
+            .with_admissions(admissions.clone());
         let peers = Peers::new(local.clone());
         let groups = GroupTable::default();
-        let alarms = Alarms::default();
         let disk = Arc::new(DiskGuard::new(database.path(), config.disk_reserve_bytes));
-        let (core, inputs) = CoreHandle::new();
         let copies = CopyControl::new(core.clone());
         let copy_threads = copy::threads().map_err(StartError::Thread)?;
 
@@ -273,6 +281,7 @@ impl Node {
         let Started { thread, booted, syncs } = CoreThread {
             config: CoreConfig {
                 node: identity.node,
+                provenance: admissions.provenance(),
                 settings: config.settings,
                 faults: config.faults,
                 now: clock::now(),
@@ -288,6 +297,7 @@ impl Node {
             groups: groups.clone(),
             peers: peers.clone(),
             alarms: alarms.clone(),
+            admissions,
             disk: Arc::clone(&disk),
             copies: copies.clone(),
             copy_threads,

@@ -132,6 +132,10 @@ impl PeerService for PeerCalls {
                     }),
                 }
             }
+            PeerRequest::Fenced { fence, sender } => {
+                self.local.admissions().peer_fenced(fence, &sender, self.local.view());
+                answerer.answer(PeerAnswer::Done);
+            }
             PeerRequest::SupportedLevel => {
                 answerer.answer(PeerAnswer::SupportedLevel(Level::NEWEST.get()));
             }

@@ -7,12 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvcore::identity::{Fence, Rejection};
 use kvcore::{Event, Faults, GroupId};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
+use crate::admission::Fenced;
 use crate::allocator;
 use crate::config::{self, Config, ConfigError, HostPort, Invocation, Machine};
 use crate::http::problem::chain;
@@ -46,7 +48,9 @@ enum Failure {
     #[error(transparent)]
     Start(#[from] StartError),
     #[error(transparent)]
-    Backup(#[from] offline::Error),
+    Offline(#[from] offline::Error),
+    #[error("{}", .0.explain(.1))]
+    Fenced(Box<Fenced>, PathBuf),
     #[error("the node did not stop within {} s", STOP_TIMEOUT.as_secs_f32())]
     Overdue,
 }
@@ -62,18 +66,30 @@ impl Failure {
             Self::Start(error) => match error {
                 StartError::Listen { .. } => 11,
                 StartError::Storage(error) => exit_code_of(error),
+                StartError::Fenced(fenced, _) => exit_code_of_fence(&fenced.fence, 15),
                 StartError::Interrupted(_) | StartError::Thread(_) => 17,
             },
             Self::Overdue => 18,
-            Self::Backup(error) => match error {
+            Self::Fenced(fenced, _) => exit_code_of_fence(&fenced.fence, 74),
+            Self::Offline(error) => match error {
                 offline::Error::Usage(_) => 2,
                 offline::Error::Open(error) => exit_code_of(error),
                 offline::Error::NotADataDirectory(_) => 13,
                 offline::Error::Write(..) => 1,
+                offline::Error::Change(..) => 16,
                 offline::Error::Nothing | offline::Error::Missing(_) => 19,
                 offline::Error::Histories => 20,
             },
         }
+    }
+}
+
+/// An evicted node has left its cluster. An old copy exits as a store that has lost writes does: with `outdated`.
+fn exit_code_of_fence(fence: &Fence, outdated: u8) -> u8 {
+    match fence {
+        Fence::Barred { .. } => 0,
+        Fence::Rejected { why: Rejection::Outdated, .. } => outdated,
+        Fence::Rejected { .. } | Fence::LeftOut { .. } | Fence::Rival { .. } => 21,
     }
 }
 
@@ -124,8 +140,8 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
     let read_file = |path: &Path| std::fs::read_to_string(path);
     // First, because the default of `open_files_max` follows the raised limit.
     let raised = raise_descriptor_limit();
-    if arguments.get(1).is_some_and(|command| command == "backup") {
-        return Ok(offline::run(&arguments[1..])?);
+    if let Some(done) = offline::run(arguments.get(1..).unwrap_or_default()) {
+        return Ok(done?);
     }
     let machine = Machine::detect();
     match config::load(arguments, environment, read_file, &machine)? {
@@ -210,6 +226,12 @@ async fn serve_until_stopped(
 
     tokio::select! {
         name = either(&mut terminate, &mut interrupt) => tracing::info!("stopping: {name}"),
+        fenced = node.fenced() => {
+            stop.send_replace(true);
+            tracing::error!("stopping: {}", fenced.reason);
+            node.record_fence(&fenced).await;
+            return Err(Failure::Fenced(Box::new(fenced), config.data_dir.clone()));
+        }
         () = node.departed() => {
             tracing::info!("stopping: this node has left its cluster");
             tokio::select! {

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join;
-use kvcore::cluster::{ClusterCommand, ClusterRefusal, Remnant};
-use kvcore::{LogIndex, LogPosition, ReplicaId, Term};
+use kvcore::cluster::{ClusterRefusal, Continuation, RecoveryId, RecoveryOrder};
+use kvcore::{Level, LogPosition, ReplicaId, Revision};
 use placement::{NodeId, NodeName, PartitionId};
 use tokio::time::sleep;
 
 use crate::describe::plans::name_of;
 use crate::describe::survey::Survey;
 use crate::orders::{OrderError, REPORT_TIMEOUT, newest_view, order, shown};
-use crate::report::{Part, RaftReport, Reports};
+use crate::report::{RaftReport, Reports};
 use crate::service::Service;
 use crate::view::View;
 
@@ -40,6 +40,8 @@ pub struct Survivor {
     pub node: NodeId,
     /// The replica.
     pub replica: ReplicaId,
+    /// The last entry of its log.
+    pub last: LogPosition,
 }
 
 /// Asks all nodes what they have, and finds what has no majority.
@@ -100,51 +102,48 @@ fn witness(view: &View, reports: &Reports, node: NodeId) -> Option<NodeId> {
     informed.find(|(_, report)| !report.unreachable.contains_key(&node)).map(|(other, _)| *other)
 }
 
-/// What tells which of two logs has more: the later term, then the longer one.
-fn log_end(raft: &RaftReport) -> (u64, u64) {
-    (raft.last_term, raft.last)
-}
-
 /// Whether a partition was recovered already: the copy that is left goes on as soon as its node hears of it.
 fn is_recovered(view: &View, reports: &Reports, partition: PartitionId) -> bool {
     let Some((survivor, _)) = view.state.survivor(partition) else { return false };
-    let report = reports.get(&survivor.member.node);
-    let mut there = report.into_iter().flat_map(|report| &report.replicas);
-    there.any(|it| it.partition == partition && it.raft.replica == survivor.was.get())
+    let Some(report) = reports.get(&survivor.member.node) else { return false };
+    let there = report
+        .replicas
+        .iter()
+        .find(|it| it.partition == partition)
+        .map(|it| ReplicaId(it.raft.replica));
+    match survivor.was {
+        kvcore::cluster::Survivor::NOTHING => {
+            view.state.copies(partition).contains(&survivor.member)
+                && there < Some(survivor.member.replica)
+        }
+        was => there == Some(was),
+    }
 }
 
 fn newest_replica(view: &View, reports: &Reports, partition: PartitionId) -> Option<Survivor> {
-    let known = view.state.copies(partition);
     let replicas = reports.iter().flat_map(|(node, report)| {
         let here = report.replicas.iter().filter(|replica| replica.partition == partition);
-        here.map(|replica| (*node, &replica.raft))
+        here.map(|replica| (*node, replica.raft.remnant()))
     });
-    let ranked = replicas.filter_map(|(node, raft)| {
-        let (replica, applied) = (ReplicaId(raft.replica), LogIndex(raft.applied));
-        known.iter().find(|it| it.node == node && it.replica == replica)?;
-        let last = LogPosition { index: LogIndex(raft.last), term: Term(raft.last_term) };
-        let rank =
-            Remnant { replica, applied, last, is_voter: raft.part != Part::Learner }.rank()?;
-        Some((rank, Survivor { node, replica }))
-    });
-    ranked.max_by(|(one, _), (other, _)| one.cmp(other)).map(|(_, survivor)| survivor)
+    let (node, remnant) = view.state.newest_replica(partition, replicas)?;
+    Some(Survivor { node, replica: remnant.replica, last: remnant.last })
 }
 
-/// The node that knows most of what group 0 has decided: by its own replica, unless a view is ahead of the best of them.
 fn newest_state(reports: &Reports) -> Option<NodeId> {
-    let (revision, viewer) = reports.iter().map(|(node, it)| (it.revision, *node)).max()?;
-    let logs = reports.iter().filter_map(|(node, it)| Some((it.cluster_group.as_ref()?, *node)));
-    let newest = logs.max_by_key(|(log, _)| log_end(log));
-    Some(newest.filter(|(log, _)| log.last >= revision).map_or(viewer, |(_, node)| node))
+    kvcore::cluster::newest_state(reports.iter().map(|(node, report)| {
+        (*node, Revision(report.revision), report.cluster_group.as_ref().map(RaftReport::remnant))
+    }))
 }
 
-/// Has everything without a majority go on from what is left, if these are the nodes that are missing.
+/// Has everything without a majority go on from what is left, if these are the nodes that are missing. Of the
+/// partitions without a replica, those in `restart_empty` restart without keys.
 ///
 /// # Errors
 /// [`OrderError`]; what was recovered until then stays so, and the order can be given again.
 pub async fn recover(
     service: &dyn Service,
     gone: &[NodeName],
+    restart_empty: &BTreeSet<PartitionId>,
     deadline: Instant,
 ) -> Result<Findings, OrderError> {
     let found = find(service, deadline).await?;
@@ -152,19 +151,56 @@ pub async fn recover(
     if missing != gone.iter().map(ToString::to_string).collect() {
         return Err(OrderError::OthersGone { gone: missing.into_iter().collect() });
     }
+    if let Some(partition) = restart_empty.iter().find(|it| found.partitions.get(it) != Some(&None))
+    {
+        let reason = format!("partition {partition} has a replica, and is not restarted empty");
+        return Err(OrderError::Malformed { reason });
+    }
+    if !restart_empty.is_empty() && found.view.state.level < Level::EIGHTH {
+        return Err(ClusterRefusal::LevelTooLow { needed: Level::EIGHTH }.into());
+    }
     if let Some(node) = found.group0 {
         let before = found.view.state.revision;
         service.recover_group0(node, found.gone.clone(), deadline).await?;
         shown(service, |state| state.revision > before).await;
     }
-    let survivors = found.partitions.iter();
-    let survivors = survivors.filter_map(|(partition, it)| Some((*partition, (*it)?.replica)));
-    let survivors: Vec<(PartitionId, ReplicaId)> = survivors.collect();
-    while !survivors.is_empty() {
+    let is_barred = |node: &NodeId| service.view().is_some_and(|view| view.state.is_barred(*node));
+    // A partition restarts empty on a node that the repair gives it, and the repair begins when the lost nodes are barred.
+    let needs_repair = !restart_empty.is_empty() && !found.gone.iter().all(is_barred);
+    if needs_repair || found.partitions.values().any(Option::is_some) {
+        let survivors = |now: &Findings| {
+            let survivors =
+                now.partitions.iter().filter(|(it, _)| found.partitions.contains_key(it));
+            let survivors = survivors.filter_map(|(partition, it)| Some((*partition, (*it)?)));
+            survivors
+                .map(|(partition, it)| (partition, Continuation::Replica(it.replica, it.last)))
+                .collect()
+        };
+        continue_from(service, &found, survivors, deadline).await?;
+    }
+    if !restart_empty.is_empty() {
+        let empty = |now: &Findings| {
+            let lost = restart_empty.iter().filter(|it| now.partitions.get(it) == Some(&None));
+            lost.map(|partition| (*partition, Continuation::Empty)).collect()
+        };
+        continue_from(service, &found, empty, deadline).await?;
+    }
+    Ok(found)
+}
+
+/// Orders a recovery until group 0 sees the reason for it. Logs may grow while it waits, so each attempt looks again.
+async fn continue_from(
+    service: &dyn Service,
+    reviewed: &Findings,
+    partitions: impl Fn(&Findings) -> Vec<(PartitionId, Continuation)>,
+    deadline: Instant,
+) -> Result<(), OrderError> {
+    let mut wanted = partitions(reviewed);
+    loop {
         let before = service.view().map_or(0, |view| view.state.recoveries.len());
-        let (gone, survivors) = (found.gone.clone(), survivors.clone());
-        let command = ClusterCommand::Recover { gone, survivors, at_ms: 0 };
-        match order(service, command, deadline).await {
+        let (id, gone) = (RecoveryId(rand::random()), reviewed.gone.clone());
+        let recovery = RecoveryOrder { id, gone, partitions: wanted.clone(), at_ms: 0 };
+        match order(service, recovery.command(reviewed.view.state.level), deadline).await {
             // Whoever leads group 0 has yet to notice which nodes live, and which do not.
             Err(OrderError::Cluster(
                 ClusterRefusal::NotDown { .. }
@@ -174,17 +210,23 @@ pub async fn recover(
             Err(error) => return Err(error),
             Ok(_) => {
                 shown(service, |state| state.recoveries.len() > before).await;
-                break;
+                return Ok(());
             }
         }
+        let now = partitions(&find(service, deadline).await?);
+        if now.len() != wanted.len() {
+            return Err(OrderError::Malformed {
+                reason: "nodes came or went during the recovery: run `kvctl recover` again"
+                    .to_owned(),
+            });
+        }
+        wanted = now;
     }
-    Ok(found)
 }
 
 #[cfg(test)]
 mod tests {
-    use kvcore::Revision;
-    use kvcore::cluster::{ClusterOutcome, Health, apply};
+    use kvcore::cluster::{ClusterCommand, ClusterOutcome, Health, apply};
 
     use super::*;
     use crate::http::tests::fake::{Fake, first_view, name, reports};
@@ -219,7 +261,9 @@ mod tests {
         }
         *service.reports.lock().unwrap() = reports;
         let refusal =
-            recover(&service, &[name("n2"), name("n3")], Instant::now()).await.unwrap_err();
+            recover(&service, &[name("n2"), name("n3")], &BTreeSet::new(), Instant::now())
+                .await
+                .unwrap_err();
         assert!(refusal.to_string().starts_with("n3 is still connected to n1"), "{refusal}");
         assert!(find(&service, Instant::now()).await.is_err(), "nor is it proposed");
     }

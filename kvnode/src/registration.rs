@@ -48,7 +48,8 @@ pub enum RegistrationState {
 
 /// What a node is told whose identity was given up.
 const GIVEN_UP: &str = "this node was replaced or removed as lost: its data is out of date and is \
-                        not served; start it with an empty data directory, and it joins as a new node";
+                        not served. To join as a new node, start it with another, empty data directory. Keep this \
+                        one until `kvctl check` passes";
 
 /// What a node says that belongs to no cluster and knows nobody to ask.
 const UNFOUNDED: &str = "this node belongs to no cluster: waiting for `kvctl init`; to join an existing \

@@ -7,10 +7,11 @@
 
 use std::collections::BTreeMap;
 
+use kvcore::cluster::Remnant;
 use kvcore::codec::Since;
 use kvcore::event::Alarm;
 use kvcore::group::{Difference, GroupSummary, Role};
-use kvcore::{Level, ReplicaId};
+use kvcore::{Level, LogIndex, LogPosition, ReplicaId, Term};
 use placement::{Epoch, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
@@ -62,7 +63,7 @@ pub struct AlarmReport {
 }
 
 /// The codes of all alarms that nodes report.
-pub const ALARM_CODES: [&str; 10] = [
+pub const ALARM_CODES: [&str; 15] = [
     "forked-epoch",
     "bad-view",
     "unreadable-data",
@@ -73,6 +74,11 @@ pub const ALARM_CODES: [&str; 10] = [
     "certificate-expiring",
     "credentials-unusable",
     "tls-optional",
+    "history-differs",
+    "duplicate-node",
+    "node-renamed",
+    "recovery-ignored",
+    "data-left-out",
 ];
 
 /// One replica.
@@ -132,9 +138,24 @@ pub struct RaftReport {
     /// Until when clients cannot write, in unix milliseconds; 0 if they can.
     #[serde(with = "Since::<5>")]
     pub read_only_until_ms: u64,
+    /// Whether it was set aside, because its log contradicts its leader's.
+    #[serde(with = "Since::<8>")]
+    pub is_set_aside: bool,
 }
 
 impl RaftReport {
+    /// What a recovery needs to know of the replica.
+    #[must_use]
+    pub fn remnant(&self) -> Remnant {
+        Remnant {
+            replica: ReplicaId(self.replica),
+            applied: LogIndex(self.applied),
+            last: LogPosition { index: LogIndex(self.last), term: Term(self.last_term) },
+            is_voter: self.part != Part::Learner,
+            is_set_aside: self.is_set_aside,
+        }
+    }
+
     /// What nodes at this feature level tell of a replica.
     #[must_use]
     pub fn of(summary: &GroupSummary, level: Level) -> Self {
@@ -159,6 +180,7 @@ impl RaftReport {
             compared_ms: summary.compared.at_ms,
             difference: summary.difference.clone().filter(|_| level >= Level::THIRD),
             read_only_until_ms: summary.state.read_only_until_ms,
+            is_set_aside: summary.is_set_aside,
         }
     }
 }

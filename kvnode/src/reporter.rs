@@ -13,7 +13,7 @@ use kvcore::{GroupId, Level};
 use placement::{NodeId, PartitionId};
 use storage::{CountedReplica, Database, DiskGuard};
 
-use crate::alarms::Alarms;
+use crate::alarms::{Alarms, numbered};
 use crate::clock;
 use crate::core_handle::CoreHandle;
 use crate::groups::GroupTable;
@@ -136,9 +136,40 @@ impl Reporter {
             view_age_ms: u64::try_from(view_age.as_millis()).unwrap_or(u64::MAX),
             unix_ms: clock::wall_ms(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            alarms: self.alarms(),
+            alarms: [self.history_alarms(summaries), self.alarms()].concat(),
             unreachable: peers.troubles(),
         }
+    }
+
+    /// Replicas whose logs contradict their leaders', and what has happened lately to identities and recoveries.
+    fn history_alarms(&self, summaries: &[GroupSummary]) -> Vec<AlarmReport> {
+        let groups = |is_meant: fn(&GroupSummary) -> bool| {
+            let meant = summaries.iter().filter(|it| is_meant(it));
+            let partitions: Vec<_> = meant.clone().filter_map(|it| it.group.partition()).collect();
+            let membership = meant.count() > partitions.len();
+            let partitions = (!partitions.is_empty()).then(|| numbered(&partitions));
+            let parts = membership
+                .then(|| "the membership service".to_owned())
+                .into_iter()
+                .chain(partitions);
+            Some(parts.collect::<Vec<_>>().join(" and ")).filter(|text| !text.is_empty())
+        };
+        let name = &self.parts.local.registration().name;
+        let set_aside = groups(|it| it.is_set_aside).map(|groups| format!(
+            "replicas with writes that the cluster does not have are set aside ({groups}). To keep those writes, stop \
+             {name} and run `kvnode backup` on its data directory. Then run `kvctl scrub --repair {name}`"
+        ));
+        let disputed = groups(|it| it.is_disputed).map(|groups| format!(
+            "replicas contradict a leader, and no majority has settled which is right ({groups}): start all nodes"
+        ));
+        let differing =
+            set_aside.into_iter().chain(disputed).map(|detail| ("history-differs", detail));
+        let notices =
+            self.parts.alarms.notices().into_iter().map(|(what, detail)| (what.code(), detail));
+        differing
+            .chain(notices)
+            .map(|(code, detail)| AlarmReport { code: code.to_owned(), detail })
+            .collect()
     }
 
     fn alarms(&self) -> Vec<AlarmReport> {

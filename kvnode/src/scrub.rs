@@ -19,6 +19,9 @@ use crate::report::{Part, RaftReport, Reports};
 use crate::service::Service;
 use crate::view::View;
 
+/// Stands for the range in which a replica differs that was set aside.
+const SET_ASIDE: &str = "another history (set aside)";
+
 /// When all copies were last compared, and how they differ.
 ///
 /// # Errors
@@ -80,9 +83,21 @@ fn leaders(reports: &Reports) -> BTreeMap<PartitionId, &RaftReport> {
     leaders
 }
 
-fn differences(reports: &Reports) -> impl Iterator<Item = (PartitionId, &Difference)> {
-    let leaders = leaders(reports).into_iter();
-    leaders.filter_map(|(partition, raft)| Some((partition, raft.difference.as_ref()?)))
+/// Replicas that were set aside differ from their leader's without a comparison.
+fn differences(reports: &Reports) -> impl Iterator<Item = (PartitionId, Difference)> {
+    let mut set_aside: BTreeMap<PartitionId, Vec<NodeId>> = BTreeMap::new();
+    for (node, report) in reports {
+        for replica in report.replicas.iter().filter(|replica| replica.raft.is_set_aside) {
+            set_aside.entry(replica.partition).or_default().push(*node);
+        }
+    }
+    leaders(reports).into_iter().filter_map(move |(partition, raft)| {
+        let set_aside = set_aside.remove(&partition).map(|aside| {
+            let others = raft.voters.iter().filter(|node| !aside.contains(node)).copied().collect();
+            Difference { range: SET_ASIDE.to_owned(), alike: vec![others, aside] }
+        });
+        Some((partition, set_aside.or_else(|| raft.difference.clone())?))
+    })
 }
 
 fn describe(view: &View, reports: &Reports) -> ScrubStatus {
@@ -119,13 +134,27 @@ fn copies_to_replace(
 ) -> Result<BTreeMap<NodeId, Vec<PartitionId>>, OrderError> {
     let malformed = |reason| Err(OrderError::Malformed { reason });
     let mut wanted: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
-    for (partition, Difference { alike, .. }) in differences(reports) {
+    for (partition, Difference { alike, range }) in differences(reports) {
+        // The side with the leader cannot be replaced by replicas that serve nothing.
+        if range == SET_ASIDE {
+            for node in alike.iter().skip(1).flatten().filter(|node| wrong.contains(node)) {
+                wanted.entry(*node).or_default().push(partition);
+            }
+            continue;
+        }
         let holders: BTreeSet<NodeId> = alike.iter().flatten().copied().collect();
         if holders.is_subset(wrong) {
             return malformed(format!("no copy of partition {partition} would be left"));
         }
         for node in holders.intersection(wrong) {
             wanted.entry(*node).or_default().push(partition);
+        }
+    }
+    let group0 =
+        || reports.iter().filter_map(|(node, it)| Some((*node, it.cluster_group.as_ref()?)));
+    if group0().any(|(_, raft)| raft.part == Part::Leader) {
+        for (node, _) in group0().filter(|(node, raft)| raft.is_set_aside && wrong.contains(node)) {
+            wanted.entry(node).or_default();
         }
     }
     if wanted.is_empty() {

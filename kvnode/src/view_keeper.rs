@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all};
 use kvcore::cluster::{ClusterState, Health};
+use kvcore::message::PeerMessage;
 use kvcore::{Event, GroupId, Revision};
 use placement::{Epoch, NodeId};
 use tokio::sync::mpsc;
@@ -182,7 +183,7 @@ impl ViewSource {
             .inspect_err(|error| tracing::debug!(%error, "cannot fetch a newer view"))
             .ok()?;
         if let PeerAnswer::View { newer: Some(state), confirmed: _ } = answer {
-            self.adopt(*state).await;
+            self.adopt(node, *state).await;
         }
         Some(node)
     }
@@ -194,7 +195,7 @@ impl ViewSource {
         match self.peers.call(node, request, deadline).await {
             Ok(PeerAnswer::View { newer, confirmed }) => {
                 match newer {
-                    Some(state) => self.adopt(*state).await,
+                    Some(state) => self.adopt(node, *state).await,
                     None if confirmed => self.local.view().note_verified(),
                     None => {}
                 }
@@ -210,10 +211,11 @@ impl ViewSource {
     }
 
     /// Has the core take a view, if it is this cluster's, and waits until it or a later one is in force.
-    async fn adopt(&self, state: ClusterState) {
+    async fn adopt(&self, from: NodeId, state: ClusterState) {
         if Some(state.cluster) == self.local.cluster() {
             let revision = state.revision;
-            self.core.deliver(Event::AdoptView(Arc::new(state))).await;
+            let messages = vec![PeerMessage::View(Arc::new(state))];
+            self.core.deliver(Event::Peer { from, messages }).await;
             let adopted = self.local.view().wait_until(|view| view.state.revision >= revision);
             // The core may have refused it.
             let _ = timeout(ASK_TIMEOUT, adopted).await;

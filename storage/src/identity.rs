@@ -180,16 +180,7 @@ impl Directory {
     pub(super) fn claim(path: &Path) -> Result<Self, OpenError> {
         let io = |what| move |source| OpenError::Io { what, path: path.to_owned(), source };
         create_durably(path).map_err(io("creating data directory"))?;
-        let lock = File::options()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(path.join(LOCK_FILE))
-            .map_err(io("opening the lock of data directory"))?;
-        lock.try_lock().map_err(|error| match error {
-            TryLockError::WouldBlock => OpenError::Locked { path: path.to_owned() },
-            TryLockError::Error(source) => io("locking data directory")(source),
-        })?;
+        let lock = lock_directory(path)?;
         let (fresh, level) = match fs::read(path.join(FORMAT_FILE)) {
             Ok(mark) => {
                 // The last process may have ended between renaming the mark and syncing that.
@@ -243,6 +234,21 @@ impl Directory {
     pub(super) fn holds_store(path: &Path) -> bool {
         path.join(STORE).join("CURRENT").exists()
     }
+}
+
+/// Locks a data directory until the file is closed.
+///
+/// # Errors
+/// [`OpenError::Locked`] if another process uses it, or [`OpenError::Io`].
+pub fn lock_directory(path: &Path) -> Result<File, OpenError> {
+    let io = |what| move |source| OpenError::Io { what, path: path.to_owned(), source };
+    let lock = File::options().create(true).truncate(false).write(true).open(path.join(LOCK_FILE));
+    let lock = lock.map_err(io("opening the lock of data directory"))?;
+    lock.try_lock().map_err(|error| match error {
+        TryLockError::WouldBlock => OpenError::Locked { path: path.to_owned() },
+        TryLockError::Error(source) => io("locking data directory")(source),
+    })?;
+    Ok(lock)
 }
 
 /// The feature level that a directory is marked with.

@@ -271,6 +271,24 @@ impl Node {
         Ok(status)
     }
 
+    /// Copies its data directory as a disk snapshot would, whether or not it runs.
+    pub fn snapshot(&self, to: &Path) -> anyhow::Result<()> {
+        if let Some(pid) = self.pid() {
+            self.pause()?;
+            // The signal reaches one thread after another.
+            let is_stopped = |task: std::io::Result<fs::DirEntry>| {
+                let state = task.and_then(|task| fs::read_to_string(task.path().join("status")));
+                state.map_or(true, |state| state.contains("T (stopped)"))
+            };
+            while !fs::read_dir(format!("/proc/{pid}/task"))?.all(is_stopped) {
+                std::thread::yield_now();
+            }
+        }
+        let copied = Command::new("cp").arg("-aT").args([&self.data_dir, to]).status()?;
+        anyhow::ensure!(copied.success(), "cp ended with {copied}");
+        if self.is_started() { self.resume() } else { Ok(()) }
+    }
+
     /// Removes its data, as if its disk had been replaced. It must not run.
     pub fn wipe(&self) -> anyhow::Result<()> {
         if self.is_started() {

@@ -23,6 +23,7 @@ use kvcore::{Generation, GroupId, LogIndex, ReplicaId, SnapshotId};
 use placement::{PartitionBits, PartitionId};
 use raft::eraftpb::Entry;
 
+use super::meetings::Notes;
 use super::node::File;
 use super::rng::Rng;
 
@@ -136,8 +137,10 @@ impl Tables {
 }
 
 /// A node's disk.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Disk {
+    /// The files beside the store; durable at once.
+    pub notes: Notes,
     visible: Tables,
     durable: Tables,
     pending: VecDeque<WriteBatch>,

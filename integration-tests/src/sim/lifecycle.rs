@@ -8,6 +8,7 @@ use kvcore::{ClusterClock, Core, CoreConfig, Event};
 use super::node::Process;
 use super::profile::SECONDS;
 use super::report::Violation;
+use super::rng::Rng;
 use super::world::{Happening, World};
 
 impl World {
@@ -61,11 +62,19 @@ impl World {
         if node.process.is_some() || (node.lost && !node.returns) || self.now < node.down_until {
             return Ok(());
         }
+        if node.disk.notes.fence.is_some() || node.disk.notes.is_outdated {
+            return Ok(());
+        }
         node.incarnation += 1;
+        let random =
+            Rng::new(self.setup.seed ^ ((number as u64) << 48) ^ (node.incarnation << 32)).draw();
+        let provenance = node.disk.notes.start(random);
+        let incarnation = provenance.incarnation;
         node.backlog = None;
         let clock = Arc::<ClusterClock>::default();
         let config = CoreConfig {
             node: node.id,
+            provenance,
             settings: self.setup.settings.clone(),
             faults: self.setup.faults,
             now: node.clock.local(self.now),
@@ -79,6 +88,8 @@ impl World {
         let core = Core::boot(config, boot, &mut effects);
         node.process = Some(Process {
             core,
+            incarnation,
+            met: BTreeMap::new(),
             clock,
             gates: BTreeMap::new(),
             inbox: Vec::new(),
@@ -90,7 +101,10 @@ impl World {
         });
         self.note(1, &[number as u64]);
         self.carry_out_all(number, effects)?;
-        self.audit_start(number)?;
+        match self.histories.is_some() {
+            true => self.note_holdings(number),
+            false => self.audit_start(number)?,
+        }
         let returns = self.nodes[number].returns;
         if !has_view || returns {
             // A founder is told until its view is durable; a spare learns where the cluster is, and who was away for

@@ -7,11 +7,13 @@
 //! - [`clients`], [`journal`], [`watchers`], [`nemesis`], [`operator`]: who makes things happen;
 //! - [`reads`], [`followers`]: how nodes serve reads;
 //! - [`recovery`]: majorities lost for good, and the last resort;
+//! - [`meetings`]: which process of a node is admitted; [`copied_disks`]: clones, old disks, and recoveries anywhere;
 //! - [`upgrade`]: a cluster in which older programs may still run;
 //! - [`invariants`]: what must hold, named as in ARCHITECTURE.md;
 //! - [`ending`]: a whole run, after which everything must serve again.
 
 pub mod clients;
+pub mod copied_disks;
 pub mod disk;
 pub mod ending;
 pub mod fixtures;
@@ -19,6 +21,7 @@ pub mod followers;
 pub mod invariants;
 pub mod journal;
 pub mod lifecycle;
+pub mod meetings;
 pub mod nemesis;
 pub mod network;
 pub mod node;

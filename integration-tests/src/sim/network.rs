@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use kvcore::GroupId;
+use kvcore::identity::Incarnation;
 use kvcore::message::PeerMessage;
 use raft::eraftpb::MessageType;
 
@@ -15,6 +16,8 @@ use super::rng::Rng;
 pub struct Parcel {
     /// The sender.
     pub from: usize,
+    /// The sender's process.
+    pub incarnation: Incarnation,
     /// The receiver.
     pub to: usize,
     /// Its place among all that was sent over this link.
@@ -135,7 +138,7 @@ impl Network {
     /// Decides when a message and its copies arrive; nowhere in the list if it is lost.
     pub fn send(
         &mut self,
-        (from, to): (usize, usize),
+        (from, incarnation, to): (usize, Incarnation, usize),
         message: PeerMessage,
         now: u64,
         profile: &Profile,
@@ -148,7 +151,7 @@ impl Network {
         }
         let sequence = self.sent.entry((from, to)).or_insert(0);
         *sequence += 1;
-        let parcel = Parcel { from, to, sequence: *sequence, copy: false, message };
+        let parcel = Parcel { from, incarnation, to, sequence: *sequence, copy: false, message };
         if self.whole {
             return vec![(now + rng.within(&profile.delay), parcel)];
         }
@@ -222,6 +225,8 @@ fn raft_type(message: &PeerMessage) -> Option<MessageType> {
         | PeerMessage::ViewRequest { .. }
         | PeerMessage::ViewChanges { .. }
         | PeerMessage::Report(_)
+        | PeerMessage::OutlineRequest { .. }
+        | PeerMessage::Outline { .. }
         | PeerMessage::Digest { .. }
         | PeerMessage::Destroy { .. }
         | PeerMessage::Destroyed { .. }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use kvcore::group::Role;
+use kvcore::identity::Incarnation;
 use kvcore::partition::RecordMap;
 use kvcore::read_gate::ReadGate;
 use kvcore::snapshot::SnapshotManifest;
@@ -95,6 +96,10 @@ pub struct Seen {
 pub struct Process {
     /// The core.
     pub core: Core<u64>,
+    /// Which start of its disk it is.
+    pub incarnation: Incarnation,
+    /// The processes that it has admitted.
+    pub met: BTreeMap<NodeId, Incarnation>,
     /// What time it is for the cluster.
     pub clock: Arc<ClusterClock>,
     /// What reads go through.

@@ -4,11 +4,12 @@
 //! What is left has all that anybody could know of, so that the reference holds from then on as before.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
-use kvcore::cluster::{ClusterCommand, ClusterState};
+use kvcore::cluster::{
+    ClusterCommand, ClusterState, Continuation, RecoveryId, RecoveryOrder, newest_state,
+};
 use kvcore::configuration::Configuration;
-use kvcore::{Event, GroupId, Level, ReplicaId};
+use kvcore::{Event, GroupId, Level};
 use placement::{NodeId, PartitionId};
 
 use super::profile::MILLIS;
@@ -60,7 +61,7 @@ impl World {
 
     /// Whether these nodes have a majority of a group's voters.
     fn is_majority(&self, nodes: &[usize], now: &Configuration) -> bool {
-        now.has_majority(|node| self.number_of(node).is_some_and(|it| nodes.contains(&it)))
+        now.has_majority(|node| nodes.iter().any(|it| self.nodes[*it].id == node))
     }
 
     /// Whether a node holds a replica that lacks nothing, and keeps it if its power fails.
@@ -87,29 +88,66 @@ impl World {
         let running = (0..self.nodes.len()).filter(|number| !self.nodes[*number].lost);
         let views = running.filter_map(|number| Some((self.view_of(number)?, number)));
         let Some((view, _)) = views.max_by_key(|(view, _)| view.revision) else { return };
-        if self.is_stuck(&view, GroupId::CLUSTER) {
-            return self.recover_group0(&view);
+        let left: Vec<usize> = (0..self.nodes.len()).filter(|it| !self.nodes[*it].lost).collect();
+        let gone = self.lost_members(&view);
+        if self.is_stuck(&view, GroupId::CLUSTER, &left) {
+            return self.recover_group0_from(&left, gone);
         }
-        let partitions = view.ring.partition_bits().partitions();
-        let survivors: Vec<(PartitionId, ReplicaId)> = partitions
-            .filter(|partition| self.is_stuck(&view, GroupId::of_partition(*partition)))
-            .filter_map(|partition| Some((partition, self.newest_replica(&view, partition)?)))
-            .collect();
-        if let Some(leader) = self.leader(GroupId::CLUSTER).filter(|_| !survivors.is_empty()) {
-            let gone = self.lost_members(&view);
-            let command = ClusterCommand::Recover { gone, survivors, at_ms: self.now / MILLIS };
+        let mut partitions = self.continuations(&view, &left);
+        partitions.retain(|(_, from)| *from != Continuation::Empty);
+        if let Some(leader) = self.leader(GroupId::CLUSTER).filter(|_| !partitions.is_empty()) {
+            let command = self.recovery_command(gone, partitions);
             self.order(leader, command);
         }
     }
 
+    /// What each partition can continue from that has no majority among these nodes.
+    pub(super) fn continuations(
+        &self,
+        view: &ClusterState,
+        left: &[usize],
+    ) -> Vec<(PartitionId, Continuation)> {
+        let stuck =
+            |partition: &PartitionId| self.is_stuck(view, GroupId::of_partition(*partition), left);
+        let continuation = |partition: PartitionId| {
+            let here = |it: &usize| {
+                Some((
+                    self.nodes[*it].id,
+                    self.summary(*it, GroupId::of_partition(partition))?.remnant(),
+                ))
+            };
+            let newest = view.newest_replica(partition, left.iter().filter_map(here));
+            (
+                partition,
+                newest.map_or(Continuation::Empty, |(_, it)| {
+                    Continuation::Replica(it.replica, it.last)
+                }),
+            )
+        };
+        view.ring.partition_bits().partitions().filter(stuck).map(continuation).collect()
+    }
+
+    pub(super) fn recovery_command(
+        &mut self,
+        gone: BTreeSet<NodeId>,
+        partitions: Vec<(PartitionId, Continuation)>,
+    ) -> ClusterCommand {
+        RecoveryOrder {
+            id: RecoveryId(self.rng.draw()),
+            gone,
+            partitions,
+            at_ms: self.now / MILLIS,
+        }
+        .command(Level::NEWEST)
+    }
+
     /// Whether a group has no majority among the nodes that are left, by the newest configuration there.
-    fn is_stuck(&self, view: &ClusterState, group: GroupId) -> bool {
-        let left: Vec<usize> = (0..self.nodes.len()).filter(|it| !self.nodes[*it].lost).collect();
+    fn is_stuck(&self, view: &ClusterState, group: GroupId, left: &[usize]) -> bool {
         let here = left.iter().filter_map(|number| self.summary(*number, group));
         let newest = here.filter(|it| it.applied.get() > 0).max_by_key(|it| (it.applied, it.term));
         let wanted = || Configuration::of_voters(&view.desired(group).voters);
         let now = newest.map_or_else(wanted, |it| it.configuration);
-        !self.is_majority(&left, &now)
+        !self.is_majority(left, &now)
     }
 
     /// The nodes that are lost, and that the cluster has yet to give up.
@@ -118,29 +156,20 @@ impl World {
         lost.filter(|id| view.nodes.contains_key(id) && !view.is_barred(*id)).collect()
     }
 
-    fn recover_group0(&mut self, view: &Arc<ClusterState>) {
+    /// Has group 0 continue from the one of these nodes that knows most.
+    pub(super) fn recover_group0_from(&mut self, left: &[usize], gone: BTreeSet<NodeId>) {
         let knows = |number: &usize| {
-            let log = self.summary(*number, GroupId::CLUSTER).map(|it| (it.last_term, it.last));
-            (log, self.view_of(*number).map(|view| view.revision))
+            let replica = self.summary(*number, GroupId::CLUSTER).map(|it| it.remnant());
+            Some((self.nodes[*number].id, self.view_of(*number)?.revision, replica))
         };
-        let left = (0..self.nodes.len()).filter(|number| !self.nodes[*number].lost);
-        let Some(from) = left.max_by_key(knows) else { return };
-        let gone = self.lost_members(view);
+        let newest = newest_state(left.iter().filter_map(knows));
+        let Some(&from) = left.iter().find(|it| Some(self.nodes[**it].id) == newest) else {
+            return;
+        };
         let _ = self.ask(from, GroupId::CLUSTER, Asker::Script, |reply| Event::RecoverGroup0 {
             gone,
             reply,
         });
-    }
-
-    fn newest_replica(&self, view: &ClusterState, partition: PartitionId) -> Option<ReplicaId> {
-        let group = GroupId::of_partition(partition);
-        let copies = view.copies(partition);
-        let here = copies.iter().filter_map(|member| {
-            let number = self.number_of(member.node).filter(|it| !self.nodes[*it].lost)?;
-            let summary = self.summary(number, group)?;
-            (summary.replica == member.replica && summary.applied.get() > 0).then_some(summary)
-        });
-        here.max_by_key(|it| (it.last_term, it.last)).map(|it| it.replica)
     }
 
     /// The disks of nodes that were given up are found again, and started: nobody may listen to them.

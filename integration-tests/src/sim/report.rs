@@ -53,6 +53,18 @@ macro_rules! counters {
 counters! {
     /// Events handled.
     events,
+    /// Processes that were admitted in place of another.
+    successors_admitted,
+    /// Processes that stopped because another one has their identity.
+    copies_rejected,
+    /// Nodes that stopped with replicas which a recovery had left out.
+    nodes_left_out,
+    /// Nodes that stopped because of a rival recovery.
+    rivals_stopped,
+    /// Replicas that were set aside.
+    replicas_set_aside,
+    /// Partitions that were ordered to restart empty.
+    partitions_restarted,
     /// Leaderships that went to another replica.
     leader_changes,
     /// Transfers of leadership that succeeded.

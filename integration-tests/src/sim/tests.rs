@@ -3,6 +3,7 @@
 mod copies;
 mod disks;
 mod faults;
+mod histories;
 mod leadership;
 mod membership;
 mod recovery;

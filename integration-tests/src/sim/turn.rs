@@ -65,10 +65,11 @@ impl World {
         let mut effects = Vec::new();
         let local = node.clock.local(now);
         node.disk.clear_attic();
-        process
-            .core
-            .turn(local, &mut process.inbox, &mut node.disk, &mut effects)
-            .map_err(|error| Violation::new("store", error.to_string()))?;
+        if let Err(error) =
+            process.core.turn(local, &mut process.inbox, &mut node.disk, &mut effects)
+        {
+            return self.store_failed(number, &error);
+        }
         let wake = node.clock.moment(process.core.next_wake(), now);
         self.note(3, &[number as u64, effects.len() as u64]);
         for effect in &effects {
@@ -80,7 +81,10 @@ impl World {
                 self.note_refounding(view);
             }
         }
-        self.audit(number, &installing)?;
+        match self.histories.is_some() {
+            true => self.audit_histories(number)?,
+            false => self.audit(number, &installing)?,
+        }
         self.carry_out_all(number, effects)?;
         self.schedule_turn(number, wake - now);
         Ok(())
@@ -90,7 +94,7 @@ impl World {
     fn note_refounding(&mut self, view: &Arc<ClusterState>) {
         let known = self.oracle.cluster().map_or(0, |state| state.recoveries.len());
         let is_refounded = view.recoveries.last().is_some_and(|last| last.group0.is_some());
-        if is_refounded && view.recoveries.len() > known {
+        if self.histories.is_none() && is_refounded && view.recoveries.len() > known {
             self.counters.group0_recoveries += 1;
             self.oracle.refounded(view);
             self.given_out.extend(given_out(view));
@@ -201,6 +205,17 @@ impl World {
             Effect::ViewChanged(_) => self.counters.views_changed += 1,
             Effect::DataReplaced { group: _ } => self.counters.damage_mended += 1,
             Effect::DifferenceOver { group: _ } => {}
+            Effect::Fenced(fence) => self.fence(number, fence)?,
+            Effect::SetAside { .. } if self.histories.is_some() => {
+                self.counters.replicas_set_aside += 1
+            }
+            Effect::RecoveryIgnored(_)
+            | Effect::MessageRefused { .. }
+            | Effect::Alarm(Alarm::ForkedEpoch { .. } | Alarm::BadView { .. })
+                if self.histories.is_some() => {}
+            effect @ (Effect::SetAside { .. } | Effect::RecoveryIgnored(_)) => {
+                return Err(Violation::new("histories", format!("n{number}: {effect:?}")));
+            }
             Effect::Alarm(Alarm::UnreadableData { group, reason: _ })
                 if group.partition().is_some_and(|it| self.nodes[number].disk.is_damaged(it)) =>
             {
@@ -244,7 +259,8 @@ impl World {
     }
 
     fn send(&mut self, from: usize, to: NodeId, message: PeerMessage) {
-        let Some(to) = self.nodes.iter().position(|node| node.id == to) else { return };
+        let incarnation = self.nodes[from].process.as_ref().map(|it| it.incarnation);
+        let Some((incarnation, to)) = incarnation.zip(self.address_of(from, to)) else { return };
         if let PeerMessage::Raft { group, message } = &message {
             let facts = [
                 from as u64,
@@ -267,7 +283,7 @@ impl World {
             self.ambush(ambush);
         }
         let arrivals = self.network.send(
-            (from, to),
+            (from, incarnation, to),
             message,
             self.now,
             &self.setup.profile,
@@ -280,22 +296,15 @@ impl World {
     }
 
     /// A message arrives; a stopped process finds it later, whatever becomes of the link.
-    pub(super) fn arrival(&mut self, parcel: Parcel) {
-        if self.nodes[parcel.to].process.is_none()
-            || !self.network.arrives(&parcel, self.now, &mut self.counters)
+    pub(super) fn arrival(&mut self, parcel: Parcel) -> Result<(), Violation> {
+        if self.nodes[parcel.to].process.is_some()
+            && self.network.arrives(&parcel, self.now, &mut self.counters)
+            && self.is_admitted(&parcel)?
         {
-            return;
+            let from = self.nodes[parcel.from].id;
+            self.tell_in_order(parcel.to, Event::Peer { from, messages: vec![parcel.message] });
         }
-        let from = self.nodes[parcel.from].id;
-        let event = Event::Peer { from, messages: vec![parcel.message] };
-        let node = &mut self.nodes[parcel.to];
-        match &mut node.backlog {
-            Some(backlog) => {
-                let incarnation = node.incarnation;
-                backlog.push_back(Happening::Tell { node: parcel.to, incarnation, event });
-            }
-            None => self.tell(parcel.to, event),
-        }
+        Ok(())
     }
 
     fn reply(&mut self, number: usize, to: u64, reply: Reply) -> Result<(), Violation> {
@@ -384,6 +393,7 @@ impl World {
                 bytes: content.len() as u64,
                 checksum: xxh3_128(&content),
                 system_chunks: 0,
+                tenures: table.record.tenures.clone(),
             };
             (BuiltSnapshot { position: table.progress.applied, manifest }, rows)
         });
@@ -439,7 +449,7 @@ impl World {
         let Some(process) = &mut self.nodes[number].process else { return };
         let Some(mut copying) = process.copying.remove(&(group, generation)) else { return };
         let partition = group.partition().expect("group 0 carries its state in the message");
-        let source = self.nodes.iter().position(|node| node.id == copying.manifest.source);
+        let source = self.address_of(number, copying.manifest.source);
         let reachable = source.filter(|source| {
             self.nodes[*source].is_running()
                 && !self.network.is_cut(number, *source, self.now)

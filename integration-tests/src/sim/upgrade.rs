@@ -50,6 +50,7 @@ fn level_of(message: &PeerMessage) -> u8 {
         PeerMessage::ViewChanges { .. }
         | PeerMessage::GroupHeartbeats { .. }
         | PeerMessage::GroupHeartbeatAnswers { .. } => Level::THIRD.get(),
+        PeerMessage::OutlineRequest { .. } | PeerMessage::Outline { .. } => Level::EIGHTH.get(),
         PeerMessage::SnapshotFailed { group, replica, reason } => of(&(group, replica, reason)),
         PeerMessage::SnapshotTaking { group, replica, progress } => of(&(group, replica, progress)),
         PeerMessage::Report(reports) => of(reports),
@@ -70,6 +71,7 @@ fn level_of_raft(message: &Message) -> u8 {
 
 fn level_of_entry(entry: &Entry) -> u8 {
     match entry.get_entry_type() {
+        EntryType::EntryNormal if !entry.context.is_empty() => Level::EIGHTH.get(),
         EntryType::EntryNormal => first_byte(&entry.data),
         EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
             let mut change = ConfChangeV2::default();

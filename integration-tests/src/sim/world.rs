@@ -19,6 +19,7 @@ use super::clients::{Answer, Attempt, Client, Request};
 use super::disk::Disk;
 use super::fixtures::{Key, found_cluster, given_out, keys, node_id};
 use super::followers::{FollowerRead, Step};
+use super::invariants::histories::Histories;
 use super::invariants::oracle::Oracle;
 use super::nemesis::Traps;
 use super::network::{Network, Parcel};
@@ -169,6 +170,8 @@ pub struct World {
     /// Whether all nodes run the newest program, for good.
     pub(super) is_upgraded: bool,
     pub(super) traps: Traps,
+    /// Set where disks are copied, so that there is no single history for the oracle to know.
+    pub(super) histories: Option<Histories>,
     queue: BTreeMap<(u64, u64), Happening>,
     happenings: u64,
     next_request: u64,
@@ -235,6 +238,7 @@ impl World {
             clearing: false,
             is_upgraded,
             traps: Traps::default(),
+            histories: None,
             queue: BTreeMap::new(),
             happenings: 0,
             next_request: 0,
@@ -342,7 +346,7 @@ impl World {
                     self.turn(node)?;
                 }
             }
-            Happening::Arrival(parcel) => self.arrival(parcel),
+            Happening::Arrival(parcel) => self.arrival(parcel)?,
             Happening::Synced { node, incarnation, sync, through } => {
                 if self.process(node, incarnation).is_some() {
                     self.synced(node, sync, through);

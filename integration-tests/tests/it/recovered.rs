@@ -103,6 +103,8 @@ async fn an_old_majority_overwrites_nothing_of_what_was_recovered() -> anyhow::R
         let status = cluster.node(old).ended(READY_DEADLINE).await?;
         ensure!(status.success(), "n{} ended with {status}", old + 1);
     }
+    // The recovery knows nothing of n4, which keeps what the old majority gave it if it hears of the recovery at all.
+    cluster.node(3).kill()?;
     ledger.check_through(&cluster.addresses(), 0).await?;
     cluster.finish()
 }

@@ -23,6 +23,8 @@ use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
 use serde::Deserialize;
 
+use crate::identities::{EXIT_FENCED, check_fenced};
+
 /// Time for a node to stop in order.
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 /// Exit code of a node whose data directory belongs to an upgraded cluster.
@@ -66,6 +68,12 @@ async fn nodes_are_upgraded_one_by_one_under_load_and_may_go_back_until_it_is_fi
     ensure!(again == format!("nothing to finish: the feature level is {NEWEST}\n"), "{again}");
     large.write(&cluster).await?;
     kvctl_ok(&cluster, &["scrub"]).await?;
+    if cluster.credentials().is_none() {
+        // No node has restarted since, so the connections from before the upgrade must have been renewed.
+        let clone = cluster.add_clone(0, "n1")?;
+        cluster.node(clone).start()?;
+        check_fenced(cluster.node(clone), EXIT_FENCED, "still running").await?;
+    }
 
     if old_level < NEWEST {
         check_rollback_is_rejected(&cluster, 2, &old).await?;

@@ -46,13 +46,7 @@ pub fn apply(
             }
             (ClusterOutcome::Done, changed)
         }
-        ClusterCommand::Recover { gone, survivors, at_ms } => {
-            match recovery::recover(state, revision, &gone, &survivors, at_ms) {
-                Ok(outcome) => (outcome, true),
-                Err(refusal) => (ClusterOutcome::Refused(refusal), false),
-            }
-        }
-        other => match change_plans(state, other) {
+        other => match change_plans(state, revision, other) {
             Ok(outcome) => (outcome, true),
             Err(refusal) => (ClusterOutcome::Refused(refusal), false),
         },
@@ -66,6 +60,7 @@ pub fn apply(
 /// The commands that either change draft, plans or settings, or are refused.
 fn change_plans(
     state: &mut ClusterState,
+    revision: Revision,
     command: ClusterCommand,
 ) -> Result<ClusterOutcome, ClusterRefusal> {
     match command {
@@ -119,11 +114,17 @@ fn change_plans(
             state.scrub_ordered_ms = at_ms.max(last.saturating_add(is_new));
             Ok(ClusterOutcome::Done)
         }
+        ClusterCommand::Recover { gone, survivors, at_ms } => {
+            recovery::recover(state, revision, &gone, &survivors, at_ms)
+        }
+        ClusterCommand::RecoverPartitions(order) => {
+            recovery::recover_in_order(state, revision, &order)
+        }
         ClusterCommand::Register(_)
         | ClusterCommand::SetHealth(_)
         | ClusterCommand::Truncate { .. }
         | ClusterCommand::Advance { .. }
-        | ClusterCommand::Recover { .. } => Ok(ClusterOutcome::Done),
+        | ClusterCommand::Overtake => Ok(ClusterOutcome::Done),
     }
 }
 

@@ -10,6 +10,7 @@ use thiserror::Error;
 
 use super::access_tokens::{AccessToken, AccessTokenId};
 use super::rate_limits::RateLimit;
+use super::recovery::RecoveryOrder;
 use super::settings::SettingsChange;
 use super::state::{Health, Registration};
 use crate::ids::LogIndex;
@@ -148,6 +149,10 @@ pub enum ClusterCommand {
     },
     /// End a token.
     RevokeAccessToken(AccessTokenId),
+    /// As [`ClusterCommand::Recover`], with a record of what the recovery knew.
+    RecoverPartitions(RecoveryOrder),
+    /// Raise the revision and change nothing else, so that this history overtakes a view from a lost one.
+    Overtake,
 }
 
 impl ClusterCommand {
@@ -160,6 +165,7 @@ impl ClusterCommand {
             | Self::Cancel { at_ms, .. }
             | Self::NoteSignals { at_ms, .. }
             | Self::Recover { at_ms, .. }
+            | Self::RecoverPartitions(RecoveryOrder { at_ms, .. })
             | Self::Scrub { at_ms } => *at_ms = now_ms,
             Self::Register(_)
             | Self::SetHealth(_)
@@ -178,7 +184,8 @@ impl ClusterCommand {
             | Self::SetRateLimit { .. }
             | Self::SetUpAccess { .. }
             | Self::CreateAccessToken { .. }
-            | Self::RevokeAccessToken(_) => {}
+            | Self::RevokeAccessToken(_)
+            | Self::Overtake => {}
         }
     }
 
@@ -194,6 +201,7 @@ impl ClusterCommand {
             | Self::SetUpAccess { .. }
             | Self::CreateAccessToken { .. }
             | Self::RevokeAccessToken(_) => Level::FOURTH,
+            Self::RecoverPartitions(_) | Self::Overtake => Level::EIGHTH,
             Self::Apply(proposal) if proposal.kind == PlanKind::Repair => Level::SECOND,
             Self::Configure(change) => change.since(),
             Self::Register(_)

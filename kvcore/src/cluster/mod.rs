@@ -7,6 +7,7 @@ mod changes;
 mod command;
 mod founding;
 mod health;
+mod histories;
 mod majorities;
 mod names;
 mod node_state;
@@ -29,10 +30,11 @@ pub use changes::{RecentChanges, ViewChange, changed, checksum};
 pub use command::{ClusterCommand, ClusterOutcome, ClusterRefusal, PlanProposal};
 pub use founding::{FOUNDING_REVISION, Founder, Founding, FoundingError, found};
 pub use health::{HealthMonitor, HealthSettings};
+pub use histories::{Parting, RecoveryId, RecoveryName};
 pub use node_state::node_state;
 pub use plans::{leads_nowhere, rollback_order};
 pub use rate_limits::{RateLimit, RateLimits};
-pub use recovery::{Recovery, Survivor, refounded};
+pub use recovery::{Continuation, Recovery, RecoveryOrder, RecoveryOrigin, Survivor, refounded};
 pub use repair::{RepairObstacle, outdated_group0, overdue};
 pub use rules::{is_repair, returned};
 pub use settings::{ClusterSettings, CopyLimits, SettingsChange};
@@ -40,7 +42,7 @@ pub use state::{
     ClusterState, Departure, EpochRecord, Health, NodeRecord, Registration, ViewError,
     check_successor,
 };
-pub use survivors::{Remnant, history_of, is_part_of};
+pub use survivors::{Remnant, history_of, is_part_of, newest_state};
 
 #[cfg(test)]
 mod tests;

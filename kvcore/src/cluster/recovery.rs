@@ -7,12 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use migration::{Member, ReplicaId, Stage, Step};
 use placement::{NodeId, NodeName, PartitionId};
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::command::{ClusterOutcome, ClusterRefusal};
+use super::command::{ClusterCommand, ClusterOutcome, ClusterRefusal};
+use super::histories::RecoveryId;
 use super::plans::{depart, new_replica, wait_no_more};
 use super::rules::check_down;
 use super::state::{ClusterState, Departure, Health};
-use crate::ids::Revision;
+use crate::codec::Since;
+use crate::ids::{Incarnation, LogPosition, Revision};
 use crate::level::Level;
 
 /// Revisions and replica ids of a cluster state that goes on from one node are this far apart from what was: whatever
@@ -37,19 +40,106 @@ pub struct Recovery {
     pub group0: Option<NodeId>,
     /// The replica that each partition went on from.
     pub survivors: BTreeMap<PartitionId, Survivor>,
+    /// The history that it continues.
+    #[serde(with = "Since::<8>")]
+    pub origin: Option<RecoveryOrigin>,
+}
+
+/// What a recovery knew. Whatever lies beyond that is not its to destroy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryOrigin {
+    /// The recovery's ID, drawn at random.
+    pub id: RecoveryId,
+    /// The recovery before it.
+    pub parent: Option<RecoveryId>,
+    /// The process that group 0 continued from, if it had lost its majority.
+    pub incarnation: Option<Incarnation>,
+    /// The first replica ID that it knew nothing of.
+    pub next_replica: ReplicaId,
+    /// The last entry of each survivor's log.
+    pub log_ends: BTreeMap<PartitionId, LogPosition>,
+}
+
+/// An operator's command to recover partitions.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryOrder {
+    /// Drawn at random.
+    pub id: RecoveryId,
+    /// Nodes that will not come back: they are barred.
+    pub gone: BTreeSet<NodeId>,
+    /// What each partition continues from.
+    pub partitions: Vec<(PartitionId, Continuation)>,
+    /// Now, in unix milliseconds.
+    pub at_ms: u64,
+}
+
+/// What a recovered partition continues from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Continuation {
+    /// This replica, whose log ends there.
+    Replica(ReplicaId, LogPosition),
+    /// Nothing: it restarts without keys.
+    Empty,
+}
+
+impl RecoveryOrder {
+    /// The command for a cluster at this feature level. Below level 8, partitions cannot restart empty.
+    #[must_use]
+    pub fn command(self, level: Level) -> ClusterCommand {
+        if level >= Level::EIGHTH {
+            return ClusterCommand::RecoverPartitions(self);
+        }
+        let survivors = self.partitions.into_iter().filter_map(|(partition, from)| match from {
+            Continuation::Replica(replica, _) => Some((partition, replica)),
+            Continuation::Empty => None,
+        });
+        ClusterCommand::Recover {
+            gone: self.gone,
+            survivors: survivors.collect(),
+            at_ms: self.at_ms,
+        }
+    }
 }
 
 /// A replica that was left of a partition. It goes on under another id: messages of the old majority, and of whoever
 /// has joined that since, do not reach it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survivor {
-    /// What it was.
+    /// What it was, or [`Survivor::NOTHING`].
     pub was: ReplicaId,
     /// What it is from then on.
     pub member: Member,
 }
 
+impl Survivor {
+    /// What the first replica of a partition was that restarts empty. No replica has this ID.
+    pub const NOTHING: ReplicaId = ReplicaId(0);
+}
+
 impl ClusterState {
+    /// Where a partition can restart empty: on a live node that owns it, or that a plan moves it to.
+    #[must_use]
+    pub fn home_of_empty(&self, partition: PartitionId) -> Option<NodeId> {
+        let moves =
+            self.open_moves().filter(|it| it.partition == partition && !it.stage.is_ended());
+        let members =
+            self.replicas_of(partition).iter().copied().chain(moves.filter_map(|it| it.gain));
+        members
+            .map(|member| member.node)
+            .find(|node| !self.is_down(*node) && !self.is_barred(*node))
+    }
+
+    fn origin(&self, id: RecoveryId, incarnation: Option<Incarnation>) -> RecoveryOrigin {
+        let parent = self.recoveries.last().map(Recovery::id);
+        RecoveryOrigin {
+            id,
+            parent,
+            incarnation,
+            next_replica: self.next_replica,
+            log_ends: BTreeMap::new(),
+        }
+    }
+
     /// The replica that a partition went on from when it was last recovered, and since which revision.
     #[must_use]
     pub fn survivor(&self, partition: PartitionId) -> Option<(Survivor, Revision)> {
@@ -63,6 +153,27 @@ impl ClusterState {
         let members = self.ring.nodes().iter().map(|node| node.id);
         members.filter(|node| self.is_barred(*node)).collect()
     }
+}
+
+/// As [`recover`], and records what the recovery knew.
+pub(super) fn recover_in_order(
+    state: &mut ClusterState,
+    revision: Revision,
+    order: &RecoveryOrder,
+) -> Result<ClusterOutcome, ClusterRefusal> {
+    let mut origin = state.origin(order.id, None);
+    let mut survivors = Vec::new();
+    for &(partition, from) in &order.partitions {
+        let (replica, end) = match from {
+            Continuation::Replica(replica, end) => (replica, end),
+            Continuation::Empty => (Survivor::NOTHING, LogPosition::default()),
+        };
+        survivors.push((partition, replica));
+        origin.log_ends.insert(partition, end);
+    }
+    let outcome = recover(state, revision, &order.gone, &survivors, order.at_ms)?;
+    state.recoveries.last_mut().expect("it was just recorded").origin = Some(origin);
+    Ok(outcome)
 }
 
 /// Has partitions go on from one replica each, without these nodes.
@@ -89,7 +200,10 @@ pub(super) fn recover(
             return Err(ClusterRefusal::StillNeeded { node });
         }
         let is_survivor = |it: &Member| it.replica == replica && !state.is_down(it.node);
-        let survivor = state.copies(partition).into_iter().find(is_survivor);
+        let survivor = match replica == Survivor::NOTHING && state.level >= Level::EIGHTH {
+            true => state.home_of_empty(partition).map(|node| Member { replica, node }),
+            false => state.copies(partition).into_iter().find(is_survivor),
+        };
         let survivor = survivor.ok_or(ClusterRefusal::NoSuchReplica { partition, replica })?;
         chosen.insert(partition, survivor);
     }
@@ -99,7 +213,14 @@ pub(super) fn recover(
         (partition, Survivor { was: left.replica, member })
     });
     let survivors = survivors.collect();
-    state.recoveries.push(Recovery { revision, at_ms, gone: names, group0: None, survivors });
+    state.recoveries.push(Recovery {
+        revision,
+        at_ms,
+        gone: names,
+        group0: None,
+        survivors,
+        origin: None,
+    });
     Ok(ClusterOutcome::Done)
 }
 
@@ -107,10 +228,13 @@ pub(super) fn recover(
 #[must_use]
 pub fn refounded(
     state: &ClusterState,
-    node: NodeId,
+    (node, incarnation): (NodeId, Incarnation),
     gone: &BTreeSet<NodeId>,
     at_ms: u64,
 ) -> ClusterState {
+    // The incarnation is random, and recovers from one revision once.
+    let id = RecoveryId(xxh3_64_with_seed(&state.revision.get().to_le_bytes(), incarnation.id));
+    let origin = (state.level >= Level::EIGHTH).then(|| state.origin(id, Some(incarnation)));
     let leap = |number: u64| (number / LEAP + 1) * LEAP;
     let mut next = state.clone();
     next.revision = Revision(leap(state.revision.get()));
@@ -125,7 +249,7 @@ pub fn refounded(
     }
     let (revision, gone) = (next.revision, bar(&mut next, gone));
     let (group0, survivors) = (Some(node), BTreeMap::new());
-    next.recoveries.push(Recovery { revision, at_ms, gone, group0, survivors });
+    next.recoveries.push(Recovery { revision, at_ms, gone, group0, survivors, origin });
     next.directory_revision += 1;
     next
 }

@@ -1,10 +1,11 @@
 //! Which of the replicas that are left of a partition has the most of a history.
 
-use migration::ReplicaId;
-use placement::PartitionId;
+use migration::{Member, ReplicaId};
+use placement::{NodeId, PartitionId};
 
 use super::recovery::Recovery;
-use crate::ids::{LogIndex, LogPosition};
+use super::state::ClusterState;
+use crate::ids::{LogIndex, LogPosition, Revision};
 
 /// A replica that is left.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,14 +18,43 @@ pub struct Remnant {
     pub last: LogPosition,
     /// Whether it is a voter.
     pub is_voter: bool,
+    /// Whether it was set aside, because its history is not its group's.
+    pub is_set_aside: bool,
 }
 
 impl Remnant {
-    /// Greater is more advanced: the later term, then the longer log. `None` for a replica that still waits for its
-    /// first snapshot.
+    /// Greater is more advanced: the later term, then the longer log. A replica that was set aside comes last. `None`
+    /// for a replica that still waits for its first snapshot.
     #[must_use]
     pub fn rank(&self) -> Option<impl Ord + use<>> {
-        (self.applied > LogIndex(0)).then_some((self.last.term, self.last.index, self.is_voter))
+        let rank = (!self.is_set_aside, self.last.term, self.last.index, self.is_voter);
+        (self.applied > LogIndex(0)).then_some(rank)
+    }
+}
+
+/// The node that knows most of what group 0 has decided, from each node's view and replica of group 0. That is the one
+/// with the most advanced replica, unless a view is ahead of its log.
+pub fn newest_state(
+    nodes: impl Iterator<Item = (NodeId, Revision, Option<Remnant>)> + Clone,
+) -> Option<NodeId> {
+    let (revision, viewer) = nodes.clone().map(|(node, revision, _)| (revision, node)).max()?;
+    let logs = nodes.filter_map(|(node, _, replica)| Some((replica?.rank()?, replica?.last, node)));
+    let newest = logs.max_by(|(one, ..), (other, ..)| one.cmp(other));
+    let newest = newest.filter(|(_, last, _)| last.index.get() >= revision.get());
+    Some(newest.map_or(viewer, |(_, _, node)| node))
+}
+
+impl ClusterState {
+    /// The replica that a partition continues from: the most advanced of those that this state knows.
+    pub fn newest_replica(
+        &self,
+        partition: PartitionId,
+        replicas: impl Iterator<Item = (NodeId, Remnant)>,
+    ) -> Option<(NodeId, Remnant)> {
+        let known = self.copies(partition);
+        let replicas = replicas
+            .filter(|(node, it)| known.contains(&Member { replica: it.replica, node: *node }));
+        replicas.filter(|(_, it)| it.rank().is_some()).max_by_key(|(_, it)| it.rank())
     }
 }
 
@@ -63,12 +93,9 @@ pub fn is_part_of(
 
 #[cfg(test)]
 mod tests {
-    use migration::Member;
-    use placement::NodeId;
-
     use super::*;
     use crate::cluster::Survivor;
-    use crate::ids::{Revision, Term};
+    use crate::ids::Term;
 
     const RECOVERED: PartitionId = PartitionId::new(1);
     const OTHER: PartitionId = PartitionId::new(2);
@@ -76,15 +103,28 @@ mod tests {
     fn recovery(was: u64) -> Recovery {
         let member = Member { replica: ReplicaId(100), node: NodeId::from_u128(was.into()) };
         let survivors = [(RECOVERED, Survivor { was: ReplicaId(was), member })].into();
-        Recovery { revision: Revision(9), at_ms: 0, gone: [].into(), group0: None, survivors }
+        Recovery {
+            revision: Revision(9),
+            at_ms: 0,
+            gone: [].into(),
+            group0: None,
+            survivors,
+            origin: None,
+        }
     }
 
     #[test]
     fn a_later_term_beats_a_longer_log_and_an_empty_replica_has_no_rank() {
         let rank = |applied, term, index| {
             let last = LogPosition { index: LogIndex(index), term: Term(term) };
-            Remnant { replica: ReplicaId(1), applied: LogIndex(applied), last, is_voter: true }
-                .rank()
+            Remnant {
+                replica: ReplicaId(1),
+                applied: LogIndex(applied),
+                last,
+                is_voter: true,
+                is_set_aside: false,
+            }
+            .rank()
         };
         assert!(rank(1, 3, 11) > rank(9, 3, 10) && rank(1, 3, 10) > rank(1, 2, 99));
         assert!(rank(0, 3, 11).is_none());

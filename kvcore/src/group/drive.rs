@@ -62,6 +62,7 @@ impl<R> Replica<R> {
 
     /// Handles one ready, in this order:
     fn take_ready<S: Store>(&mut self, turn: &mut Turn<'_, R>, disk: &S) -> Result<(), StoreError> {
+        self.begin_tenure(turn);
         let mut ready = self.raw.ready();
         let role_changed = ready.ss().is_some()
             || ready.hs().is_some_and(|hs| hs.term != self.log().progress.term.get());
@@ -229,6 +230,7 @@ impl<R> Replica<R> {
                     self.apply_change(&entry, turn)?
                 }
             };
+            self.note_tenure(&entry);
             let progress = &mut self.raw.mut_store().progress;
             progress.applied = position;
             progress.commit = progress.commit.max(position.index);
@@ -425,7 +427,7 @@ impl<R> Replica<R> {
 
     /// Tells readers what the batch just written made visible.
     pub fn show_applied(&mut self) {
-        if self.is_damaged() {
+        if self.is_damaged() || self.is_set_aside() {
             // Readers take a replica that has applied nothing for one that is not there.
             self.gate.close();
             return;

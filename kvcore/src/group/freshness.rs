@@ -207,7 +207,7 @@ impl<R> Replica<R> {
 
     /// Tells readers how new the state that they see now is, if they may see any.
     pub fn show_complete(&mut self) {
-        if self.is_damaged() {
+        if self.is_damaged() || self.is_set_aside() {
             return;
         }
         let applied = self.log().progress.applied.index;

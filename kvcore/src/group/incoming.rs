@@ -16,11 +16,12 @@ use super::offer::Offers;
 use super::replica::{Machine, Replica};
 use super::turn::Turn;
 use crate::cluster::ClusterState;
-use crate::codec;
+use crate::codec::{self, Since};
 use crate::configuration::Configuration;
 use crate::event::Effect;
 use crate::ids::{Generation, LogIndex, LogPosition, ReplicaId, Term};
 use crate::message::{CopyFailure, CopyProgress, PeerMessage};
+use crate::outline::Tenure;
 use crate::settings::Settings;
 use crate::snapshot::SnapshotManifest;
 use crate::storage::{PartialCopy, WriteOp};
@@ -31,6 +32,8 @@ use crate::time::Time;
 pub(super) struct ClusterSnapshot {
     pub state: ClusterState,
     pub configuration: Configuration,
+    #[serde(with = "Since::<8>")]
+    pub tenures: Vec<Tenure>,
 }
 
 /// A replica's snapshots, on their way in and out.
@@ -270,7 +273,8 @@ impl<R> Replica<R> {
                 let carried_state = Arc::new(carried.state);
                 turn.write(WriteOp::Cluster { state: Arc::clone(&carried_state) });
                 *state = Some(carried_state);
-                self.raw.mut_store().record.configuration = carried.configuration;
+                let record = &mut self.raw.mut_store().record;
+                (record.configuration, record.tenures) = (carried.configuration, carried.tenures);
             }
             Machine::Partition { written } => {
                 written.clear();
@@ -284,6 +288,7 @@ impl<R> Replica<R> {
                 assert!(incoming.generation > old, "data is installed beside what is current");
                 log.record.generation = incoming.generation;
                 log.record.configuration = incoming.manifest.configuration;
+                log.record.tenures = incoming.manifest.tenures;
                 log.progress.state = incoming.manifest.state;
                 self.expiry.forget();
                 let partition = group.partition().expect("group 0 has the other machine");

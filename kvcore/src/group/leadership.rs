@@ -73,9 +73,12 @@ impl<R> Leadership<R> {
             settings.tick * u32::try_from(settings.election_ticks).expect("a handful of ticks");
         let just_started = !turn.faults.no_vote_refusal_after_restart()
             && turn.now.since(self.started) < restarted;
-        let just_heard = !turn.faults.tick_bursts()
-            && self.heard.is_some_and(|heard| turn.now.since(heard) < settings.vote_refusal());
-        just_started || just_heard
+        just_started || (!turn.faults.tick_bursts() && self.has_heard_lately(turn))
+    }
+
+    /// Whether a leader was heard so lately that it may hold a lease.
+    pub fn has_heard_lately(&self, turn: &Turn<'_, R>) -> bool {
+        self.heard.is_some_and(|heard| turn.now.since(heard) < turn.settings.vote_refusal())
     }
 
     /// Whether a message asks for what this replica has promised not to do.
@@ -136,6 +139,9 @@ impl<R> Replica<R> {
 
     /// One tick of raft-rs's clock.
     pub fn tick(&mut self, turn: &mut Turn<'_, R>) {
+        if self.is_set_aside() {
+            return;
+        }
         if self.tick_at_rest(turn) {
             self.note_led(turn.now);
             self.show_complete();

@@ -106,8 +106,13 @@ impl GroupLog {
 
     /// The entries that are not applied yet.
     pub fn unapplied(&self) -> Vec<Entry> {
+        self.unapplied_entries().cloned().collect()
+    }
+
+    /// The same, without copies.
+    pub fn unapplied_entries(&self) -> impl Iterator<Item = &Entry> {
         let applied = self.progress.applied.index.get();
-        self.tail.iter().filter(|entry| entry.index > applied).cloned().collect()
+        self.tail.iter().filter(move |entry| entry.index > applied)
     }
 
     /// Drops applied entries from memory until they fit.

@@ -90,6 +90,7 @@ impl<R> Replica<R> {
                 let data = codec::encode(&ClusterSnapshot {
                     state: ClusterState::clone(state),
                     configuration: self.configuration().clone(),
+                    tenures: self.log().record.tenures.clone(),
                 });
                 let position = self.log().progress.applied;
                 let snapshot = to_raft(position, self.configuration(), data.into());

@@ -16,16 +16,19 @@ use super::incoming::Snapshots;
 use super::leadership::Leadership;
 use super::learner_mail::LEISURE;
 use super::log::{GroupLog, WantedEntries};
+use super::prefix::Prefix;
 use super::propose::{Proposals, Waiting};
 use super::reads::Reads;
 use super::rows::Written;
 use super::turn::Turn;
-use super::verify::{Difference, Verifier};
+use super::verify::Verifier;
 use crate::cluster::{self, ClusterCommand, ClusterState};
 use crate::codec;
 use crate::configuration::{Configuration, Member};
 use crate::event::Effect;
-use crate::ids::{Generation, GroupId, LogIndex, LogPosition, ReplicaId, Revision, SyncId, Term};
+use crate::ids::{
+    Generation, GroupId, LogIndex, LogPosition, ReplicaId, Revision, SyncId, Term, Version,
+};
 use crate::message::PeerMessage;
 use crate::partition::PartitionState;
 use crate::read_gate::ReadGate;
@@ -111,58 +114,10 @@ pub(crate) struct Replica<R> {
     pub(super) condition: Condition,
     /// Since the start, a leader's entries have followed those that are here: none is forgotten.
     pub(super) is_log_proven: bool,
+    /// Which leaders' logs match this one.
+    pub(super) prefix: Prefix,
     /// The replica applied its own removal.
     pub(super) ended: bool,
-}
-
-/// What a replica is in its group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
-    /// It leads.
-    Leader,
-    /// It follows and votes.
-    Follower,
-    /// It follows without a vote.
-    Learner,
-    /// It tries to become leader.
-    Candidate,
-}
-
-/// A replica at a glance.
-#[derive(Clone, Debug)]
-pub struct GroupSummary {
-    /// The group.
-    pub group: GroupId,
-    /// The replica's id.
-    pub replica: ReplicaId,
-    /// What it is.
-    pub role: Role,
-    /// The leader's node, if known.
-    pub leader: Option<NodeId>,
-    /// Raft's term.
-    pub term: Term,
-    /// Known committed index.
-    pub commit: LogIndex,
-    /// Applied index.
-    pub applied: LogIndex,
-    /// First index of the log.
-    pub first: LogIndex,
-    /// Last index of the log.
-    pub last: LogIndex,
-    /// The term of the entry there.
-    pub last_term: Term,
-    /// Bytes in the log, roughly.
-    pub log_bytes: u64,
-    /// The generation of the data that is current.
-    pub generation: Generation,
-    /// The applied configuration.
-    pub configuration: Configuration,
-    /// The partition's state beside its records.
-    pub state: PartitionState,
-    /// The last comparison of all copies.
-    pub compared: Comparison,
-    /// How they differ, if this replica leads and knows.
-    pub difference: Option<Difference>,
 }
 
 /// What surrounds a replica when it starts.
@@ -176,6 +131,8 @@ pub(crate) struct Origin<'a> {
 pub(crate) enum Birth {
     /// With its group, which begins here: a synthetic snapshot of an empty partition, or of the cluster state.
     Founder(LogPosition, Configuration),
+    /// With a partition that restarts empty, and issues versions above this one.
+    Restart(Version, Configuration),
     /// Later: it knows nothing until the leader sends a snapshot.
     Later,
 }
@@ -188,9 +145,10 @@ impl Birth {
         rank: u8,
         generation: Generation,
     ) -> (ReplicaRecord, Progress) {
-        let (position, configuration) = match self {
-            Self::Founder(position, configuration) => (position, configuration),
-            Self::Later => (LogPosition::default(), Configuration::default()),
+        let (position, configuration, version) = match self {
+            Self::Founder(position, configuration) => (position, configuration, Version(0)),
+            Self::Restart(version, configuration) => (BIRTH, configuration, version),
+            Self::Later => (LogPosition::default(), Configuration::default(), Version(0)),
         };
         let record = ReplicaRecord {
             replica,
@@ -200,11 +158,14 @@ impl Birth {
             terms: Vec::new(),
             configuration,
             compared: Comparison::default(),
+            tenures: Vec::new(),
+            is_set_aside: false,
         };
         let progress = Progress {
             term: position.term,
             commit: position.index,
             applied: position,
+            state: PartitionState { version, ..PartitionState::default() },
             ..Progress::default()
         };
         (record, progress)
@@ -275,8 +236,12 @@ impl<R> Replica<R> {
             learners_at_leisure: false,
             condition: Condition::default(),
             is_log_proven: false,
+            prefix: Prefix::default(),
             ended: false,
         };
+        if replica.is_set_aside() {
+            replica.gate.close();
+        }
         replica.pin_election_timeout(settings);
         replica
     }
@@ -328,7 +293,12 @@ impl<R> Replica<R> {
         };
         BootReplica {
             group: self.group,
-            record: ReplicaRecord { replica: member.replica, configuration, ..log.record.clone() },
+            record: ReplicaRecord {
+                replica: member.replica,
+                configuration,
+                is_set_aside: false,
+                ..log.record.clone()
+            },
             progress: Progress { vote: ReplicaId(0), ..log.progress },
             tail: log.unapplied(),
             generation_max: self.generation_max(),
@@ -354,6 +324,11 @@ impl<R> Replica<R> {
     /// that earlier leaders committed.
     pub fn leads_with_authority(&self) -> bool {
         self.is_leader() && self.raw.raft.commit_to_current_term()
+    }
+
+    /// Whether this leader's log has a change of the configuration that it has yet to apply.
+    pub fn has_pending_change(&self) -> bool {
+        self.raw.raft.has_pending_conf()
     }
 
     /// Whether a comparison of digests is on its way that a move waits for.
@@ -409,34 +384,6 @@ impl<R> Replica<R> {
         self.configuration().node_of(replica).or_else(|| self.senders.get(&replica).copied())
     }
 
-    pub fn summary(&self) -> GroupSummary {
-        let log = self.log();
-        let role = match self.raw.raft.state {
-            StateRole::Leader => Role::Leader,
-            StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
-            StateRole::Follower if log.record.configuration.is_voter(self.id) => Role::Follower,
-            StateRole::Follower => Role::Learner,
-        };
-        GroupSummary {
-            group: self.group,
-            replica: self.id,
-            role,
-            leader: self.leader_node(),
-            term: self.term(),
-            commit: LogIndex(self.raw.raft.raft_log.committed),
-            applied: log.progress.applied.index,
-            first: log.record.truncated.index.next(),
-            last: log.last(),
-            last_term: log.term_of(log.last()).unwrap_or_default(),
-            log_bytes: log.progress.log_bytes,
-            generation: log.record.generation,
-            configuration: log.record.configuration.clone(),
-            state: log.progress.state,
-            compared: self.compared(),
-            difference: self.difference(),
-        }
-    }
-
     /// Takes a message from another replica.
     pub fn step(&mut self, from: NodeId, mut message: Message, turn: &mut Turn<'_, R>) {
         if message.to != self.id.get() || message.from == 0 {
@@ -444,6 +391,9 @@ impl<R> Replica<R> {
         }
         if let Err(why) = self.check_message(from, &message) {
             turn.effects.push(Effect::MessageRefused { from, group: self.group, why });
+            return;
+        }
+        if !self.admits(from, &message, turn) {
             return;
         }
         let sender = ReplicaId(message.from);

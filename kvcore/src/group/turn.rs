@@ -12,6 +12,7 @@ use crate::cluster::RecentChanges;
 use crate::event::{Effect, Reply};
 use crate::faults::Faults;
 use crate::flow::Flow;
+use crate::identity::Incarnation;
 use crate::ids::SyncId;
 use crate::level::Level;
 use crate::message::DiskRoom;
@@ -44,6 +45,8 @@ pub(crate) struct Turn<'a, R> {
     pub muted: bool,
     /// The feature level in force.
     pub level: Level,
+    /// This start of the node.
+    pub incarnation: Incarnation,
     /// The wall clocks of the cluster.
     pub clocks: &'a mut Clocks,
     /// Room on the disks of the cluster.

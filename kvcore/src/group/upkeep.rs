@@ -18,6 +18,7 @@ impl<R> Replica<R> {
     /// What is due from time to time but for the ticks of raft-rs. Returns whether the group wants a turn.
     pub fn look_after(&mut self, turn: &mut Turn<'_, R>) -> bool {
         self.tick_damage();
+        self.tick_disputes(turn.now);
         self.tick_snapshots(turn);
         self.tick_verification(turn);
         self.propose_truncation(turn);

@@ -20,6 +20,7 @@ use crate::flow::Flow;
 use crate::group::{
     CopyState, GroupSummary, Heartbeats, LearnerMail, Machine, Origin, Replica, Rooms, Turn,
 };
+use crate::identity::Provenance;
 use crate::ids::{Generation, GroupId, ReplicaId};
 use crate::level::Level;
 use crate::message::PeerMessage;
@@ -40,6 +41,8 @@ const TICKS_PER_LOOK: u32 = 5;
 pub struct CoreConfig {
     /// The node's identity.
     pub node: NodeId,
+    /// Its incarnation, and what it knows of those of its peers.
+    pub provenance: Provenance,
     /// Times and limits.
     pub settings: Settings,
     /// Deliberate faults; [`Faults::NONE`] but in tests.
@@ -57,6 +60,8 @@ pub struct CoreConfig {
 /// The core of one node. `R` is the shell's handle for an answer.
 pub struct Core<R> {
     pub(super) node: NodeId,
+    pub(super) provenance: Provenance,
+    pub(super) is_fenced: bool,
     pub(super) settings: Settings,
     pub(super) faults: Faults,
     pub(super) replicas: Replicas<R>,
@@ -96,12 +101,14 @@ pub struct Core<R> {
 impl<R> Core<R> {
     /// A core from what is on disk. The effects tell the shell of the replicas and the view found.
     pub fn boot(config: CoreConfig, boot: Boot, effects: &mut Vec<Effect<R>>) -> Self {
-        let CoreConfig { node, settings, faults, now, unix_ms, clock, logger } = config;
+        let CoreConfig { node, provenance, settings, faults, now, unix_ms, clock, logger } = config;
         clock.set(unix_ms, now);
         #[cfg(feature = "faults")]
         std::hint::black_box(crate::faults::MARK);
         let mut core = Self {
             node,
+            provenance,
+            is_fenced: false,
             next_tick: now + settings.tick,
             ticks: 0,
             settings,
@@ -136,7 +143,10 @@ impl<R> Core<R> {
         for replica in boot.replicas {
             let group = replica.group;
             let machine = if group == GroupId::CLUSTER {
-                Machine::Cluster(boot.cluster.clone())
+                // The state of a replica that was emptied stays on disk until a snapshot replaces it.
+                Machine::Cluster(
+                    boot.cluster.clone().filter(|_| replica.progress.applied.index.get() > 0),
+                )
             } else {
                 Machine::partition()
             };
@@ -245,6 +255,11 @@ impl<R> Core<R> {
         effects: &mut Vec<Effect<R>>,
     ) -> Result<(), StoreError> {
         self.peers.last_turn = now;
+        if self.is_fenced {
+            events.clear();
+            self.fall_silent(now);
+            return Ok(());
+        }
         let settings = self.settings.clone();
         let mut batch = WriteBatch { ops: Vec::with_capacity(events.len() * OPS_PER_EVENT) };
         let mut learner_mail = std::mem::take(&mut self.learner_mail);
@@ -265,6 +280,7 @@ impl<R> Core<R> {
             sync: self.disk.next_sync(),
             sync_needed: false,
             level: self.level(),
+            incarnation: self.provenance.incarnation,
             clocks: &mut clocks,
             rooms: self.rooms.clone(),
             flow: &mut flow,
@@ -276,9 +292,13 @@ impl<R> Core<R> {
 
         // 1. Handle what happened.
         for event in events.drain(..) {
-            self.handle(event, &mut turn);
+            if !self.is_fenced {
+                self.handle(event, &mut turn);
+            }
         }
-        self.tick_if_due(&mut turn);
+        if !self.is_fenced {
+            self.tick_if_due(&mut turn);
+        }
 
         // 2. Drive the groups that were touched.
         let mut touched = Vec::new();
@@ -333,6 +353,9 @@ impl<R> Core<R> {
             } else {
                 self.transferring.remove(&group);
             }
+        }
+        if self.is_fenced {
+            self.fall_silent(now);
         }
         Ok(())
     }
@@ -423,6 +446,7 @@ impl<R> Core<R> {
         self.tick_leaderships(&looked_after, turn);
         self.tick_groups(&looked_after, turn);
         self.tick_plans(turn);
+        self.overtake_lost_views(turn);
         self.tick_scrubs(turn);
         self.tick_expiry(turn);
         self.tick_peers(turn);

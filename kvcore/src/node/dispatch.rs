@@ -13,7 +13,9 @@ impl<R> Core<R> {
         match event {
             Event::Peer { from, messages } => {
                 for message in messages {
-                    self.peer_message(from, message, turn);
+                    if !self.is_fenced {
+                        self.peer_message(from, message, turn);
+                    }
                 }
             }
             Event::Write { partition, command, reply } => {
@@ -79,7 +81,9 @@ impl<R> Core<R> {
                     replica.expired_found(due, next_ms, turn);
                 }
             }
-            Event::AdoptView(state) => self.adopt_view(state, turn),
+            Event::AdoptView(state) => self.adopt_view(state, None, turn),
+            Event::PeerAdmitted { node, incarnation } => self.peer_admitted(node, incarnation),
+            Event::Fence => self.is_fenced = true,
             Event::RecoverGroup0 { gone, reply } => self.recover_group0(&gone, reply, turn),
             Event::TransferLeadership { group, to, reply } => match self.touch(group) {
                 Some(replica) => {
@@ -98,11 +102,11 @@ impl<R> Core<R> {
                     replica.data_unreadable(reason, turn);
                 }
             }
-            Event::ReplaceData { group } => {
-                if let Some(replica) = self.touch(group) {
-                    replica.replace_data(turn);
-                }
-            }
+            Event::ReplaceData { group } => match self.touch(group) {
+                Some(replica) if replica.is_set_aside() => self.empty_replica(group, turn),
+                Some(replica) if group != GroupId::CLUSTER => replica.replace_data(turn),
+                Some(_) | None => {}
+            },
             Event::WallClock { unix_ms } => turn.clocks.read(unix_ms, turn.now),
             Event::DiskRoom(room) => {
                 self.rooms.here = room;
@@ -131,6 +135,22 @@ impl<R> Core<R> {
                     replica.step(from, message, turn);
                 }
             }
+            PeerMessage::OutlineRequest { group, from: replica } => {
+                if self.may_speak(from)
+                    && let Some(leader) = self.replicas.get_mut(group)
+                {
+                    leader.outline_requested(from, replica, turn);
+                }
+            }
+            PeerMessage::Outline { group, from: leader, to, outline } => {
+                if self.may_speak(from)
+                    && let Some(replica) = self.touch(group)
+                    && replica.id() == to
+                    && replica.may_speak_for(from, leader)
+                {
+                    replica.outline_arrived(leader, &outline, turn);
+                }
+            }
             PeerMessage::Heartbeat(heartbeat) => self.heartbeat(from, heartbeat, turn),
             PeerMessage::GroupHeartbeats { sent, heartbeats } => {
                 self.group_heartbeats(from, sent, heartbeats, turn);
@@ -139,8 +159,7 @@ impl<R> Core<R> {
                 self.group_heartbeat_answers(from, sent, answers, turn);
             }
             PeerMessage::View(state) => {
-                self.adopt_view(state, turn);
-                self.ask_again(from, turn);
+                self.view_arrived(from, state, turn);
             }
             PeerMessage::ViewChanges { changes, checksum } => {
                 self.follow_changes(from, changes, checksum, turn);

@@ -4,6 +4,7 @@ mod core;
 mod disk;
 mod dispatch;
 mod expiry;
+mod histories;
 mod partition_reconciler;
 mod peers;
 mod plan_controller;

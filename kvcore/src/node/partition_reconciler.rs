@@ -325,8 +325,9 @@ impl<R> Core<R> {
         };
         assert!(!self.view.as_ref().is_some_and(owns), "the data of an owner is never destroyed");
         if node == self.node {
-            self.bar_replica(group, replica, turn);
-            self.replica_destroyed(group, replica);
+            if self.bar_replica(group, replica, turn) {
+                self.replica_destroyed(group, replica);
+            }
         } else {
             let message = PeerMessage::Destroy { group, replica, index };
             turn.effects.push(Effect::Send { to: node, message });
@@ -334,8 +335,8 @@ impl<R> Core<R> {
     }
 
     /// The index of the committed configuration that shows that a replica has no part in its group
-    /// and never will: this leader has committed in its own term, its view is not older than the
-    /// configuration, and neither names the replica.
+    /// and never will: this leader has committed in its own term and applied every change, its view is not older than
+    /// the configuration, and neither names the replica.
     fn proof_of_removal(
         &self,
         view: &ClusterState,
@@ -344,7 +345,9 @@ impl<R> Core<R> {
     ) -> Option<LogIndex> {
         let replica = self.replicas.get(group)?;
         let now = replica.configuration();
-        let proven = replica.leads_with_authority() && view.has_removed(group, now, subject);
+        let proven = replica.leads_with_authority()
+            && !replica.has_pending_change()
+            && view.has_removed(group, now, subject);
         proven.then_some(now.changed_at)
     }
 
@@ -386,10 +389,11 @@ impl<R> Core<R> {
         turn: &mut Turn<'_, R>,
     ) {
         // Whoever is right here will be told again: the order is repeated until it was carried out.
-        if self.view.as_ref().is_some_and(|view| view.has_place(group, replica)) {
+        if self.view.as_ref().is_some_and(|view| view.has_place(group, replica))
+            || !self.bar_replica(group, replica, turn)
+        {
             return;
         }
-        self.bar_replica(group, replica, turn);
         turn.sync_needed = true;
         let message = PeerMessage::Destroyed { group, replica };
         turn.after_sync.push(Effect::Send { to: from, message });

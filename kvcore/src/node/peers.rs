@@ -164,6 +164,21 @@ impl<R> Core<R> {
         turn.effects.push(Effect::Send { to: from, message });
     }
 
+    /// Another node has sent a view. Returns whether it was adopted; if not, the node is not asked again at once.
+    pub(super) fn view_arrived(
+        &mut self,
+        from: NodeId,
+        view: Arc<ClusterState>,
+        turn: &mut Turn<'_, R>,
+    ) -> bool {
+        let (before, offered) = (self.view_revision(), view.revision);
+        self.adopt_view(view, Some(from), turn);
+        if self.view_revision() >= offered {
+            self.ask_again(from, turn);
+        }
+        self.view_revision() > before
+    }
+
     /// Follows the way to a newer view. If it does not go on from the view here, the whole view is asked for.
     pub(super) fn follow_changes(
         &mut self,
@@ -178,9 +193,9 @@ impl<R> Core<R> {
         }
         match changed(&view, &changes, checksum) {
             Some(next) => {
-                self.adopt_view(Arc::new(next), turn);
-                changes.into_iter().for_each(|change| turn.view_changes.push(change));
-                self.ask_again(from, turn);
+                if self.view_arrived(from, Arc::new(next), turn) {
+                    changes.into_iter().for_each(|change| turn.view_changes.push(change));
+                }
             }
             None => {
                 let message = PeerMessage::ViewRequest { known: Revision(0) };

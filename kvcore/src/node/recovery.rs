@@ -6,11 +6,11 @@ use std::sync::Arc;
 use placement::NodeId;
 
 use super::core::Core;
-use crate::cluster::{ClusterState, refounded};
-use crate::configuration::Configuration;
+use crate::cluster::{ClusterState, Survivor, refounded};
+use crate::configuration::{Configuration, Member};
 use crate::event::{Refusal, Reply};
 use crate::group::{BIRTH, Birth, Machine, Replica, Turn};
-use crate::ids::{GroupId, LogIndex, LogPosition, Term};
+use crate::ids::{GroupId, LogIndex, LogPosition, Term, Version};
 use crate::level::Level;
 use crate::storage::WriteOp;
 use crate::time::Time;
@@ -19,6 +19,10 @@ impl<R> Core<R> {
     /// Partitions that the view has go on from a replica here, and that have not yet.
     pub(super) fn recover_partitions(&mut self, view: &ClusterState, turn: &mut Turn<'_, R>) {
         for (group, survivor) in self.reconciler.survivors_here() {
+            if survivor.was == Survivor::NOTHING {
+                self.restart_empty(view, group, survivor.member, turn);
+                continue;
+            }
             let replica = self.replicas.get(group);
             let Some(replica) = replica.filter(|it| it.id() == survivor.was) else { continue };
             let boot = replica.alone(survivor.member, view.revision);
@@ -30,6 +34,25 @@ impl<R> Core<R> {
             turn.sync_needed = true;
             self.begin(boot, Machine::partition(), turn);
         }
+    }
+
+    /// Founds a partition again, without keys, unless that was done before.
+    fn restart_empty(
+        &mut self,
+        view: &ClusterState,
+        group: GroupId,
+        member: Member,
+        turn: &mut Turn<'_, R>,
+    ) {
+        if self.replicas.get(group).is_some_and(|replica| replica.id() < member.replica) {
+            self.end_replica(group, turn);
+        }
+        let configuration =
+            Configuration { revision: view.revision, ..Configuration::of_voters(&[member]) };
+        // As in a restore: no partition issues a million versions a second, so none of the lost ones is repeated.
+        let version =
+            Version(turn.clocks.own_ms(turn.now).saturating_mul(1000)).min(Version::RAISED_MAX);
+        self.create_replica(group, member.replica, 0, Birth::Restart(version, configuration), turn);
     }
 
     /// Group 0 goes on from this node alone, with all that is known of it here.
@@ -52,7 +75,8 @@ impl<R> Core<R> {
             return;
         };
         let at_ms = turn.clocks.own_ms(turn.now);
-        let state = Arc::new(refounded(&state, self.node, gone, at_ms));
+        let state =
+            Arc::new(refounded(&state, (self.node, self.provenance.incarnation), gone, at_ms));
         let term = Term(replica.map_or(BIRTH.term, Replica::term).get() + 1);
         self.end_replica(GroupId::CLUSTER, turn);
         self.view_in_force(Arc::clone(&state), turn);

@@ -87,6 +87,12 @@ fn a_node_that_has_forgotten_what_it_confirmed_does_not_go_on() {
     trio.restart(follower);
     let summary = |number| trio.summary(number, group()).expect("it runs");
     let (from, to) = (summary(leader), summary(follower));
+    let outline = crate::outline::Outline { term: from.term, ..Default::default() };
+    trio.deliver(
+        follower,
+        leader,
+        PeerMessage::Outline { group: group(), from: from.replica, to: to.replica, outline },
+    );
     let mut message = Message::default();
     message.set_msg_type(MessageType::MsgHeartbeat);
     (message.from, message.to) = (from.replica.get(), to.replica.get());

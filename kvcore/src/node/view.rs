@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use placement::SnapshotError;
+use placement::{NodeId, SnapshotError};
 
 use super::core::Core;
 use crate::cluster::{ClusterState, FOUNDING_REVISION, ViewError, check_successor, checksum};
@@ -73,8 +73,16 @@ impl<R> Core<R> {
         }
     }
 
-    /// Takes a view from elsewhere, if it is newer and sound.
-    pub(super) fn adopt_view(&mut self, next: Arc<ClusterState>, turn: &mut Turn<'_, R>) {
+    /// Takes a view from elsewhere, if it is newer and sound. `from` is the node that sent it, if that is known.
+    pub(super) fn adopt_view(
+        &mut self,
+        next: Arc<ClusterState>,
+        from: Option<NodeId>,
+        turn: &mut Turn<'_, R>,
+    ) {
+        if !self.may_follow(&next, from, turn) {
+            return;
+        }
         let verdict = match &self.view {
             None => next.check().map(|()| true),
             Some(current) => check_successor(current, &next),
@@ -94,10 +102,10 @@ impl<R> Core<R> {
 
     /// Group 0's own state moved on: it is the newest view there can be.
     pub(super) fn cluster_moved(&mut self, turn: &mut Turn<'_, R>) {
-        let replica = self.replicas.get(GroupId::CLUSTER);
+        let replica = self.replicas.get(GroupId::CLUSTER).filter(|it| !it.is_set_aside());
         let Some(state) = replica.and_then(Replica::cluster_state).cloned() else { return };
         if state.revision > self.view_revision() {
-            self.adopt_view(state, turn);
+            self.adopt_view(state, None, turn);
         }
     }
 
@@ -160,7 +168,7 @@ impl<R> Core<R> {
         if self.replicas.get(group).is_some() || self.tombstones.contains(&(group, id)) {
             return;
         }
-        let founder = matches!(birth, Birth::Founder(..));
+        let founder = !matches!(birth, Birth::Later);
         let used = self.generations.get(&group).map_or(0, |used| used.get());
         let generation = Generation(used + 1);
         let (record, progress) = birth.records(id, rank, generation);
@@ -190,14 +198,20 @@ impl<R> Core<R> {
         self.dirty.insert(group);
     }
 
-    /// A replica was removed, whether or not it knows, and whether or not it was ever here.
+    /// A replica was removed, whether or not it knows, and whether or not it was ever here. Returns `false` if it was
+    /// set aside: only an operator gives that up.
     pub(super) fn bar_replica(
         &mut self,
         group: GroupId,
         replica: ReplicaId,
         turn: &mut Turn<'_, R>,
-    ) {
+    ) -> bool {
         match self.replicas.get(group) {
+            Some(here)
+                if here.id() == replica && here.is_set_aside() && !self.is_given_up(here) =>
+            {
+                return false;
+            }
             Some(here) if here.id() == replica => self.end_replica(group, turn),
             // Its successor is here, and no other replica can be created beside that one.
             Some(_) => {}
@@ -207,6 +221,7 @@ impl<R> Core<R> {
                 }
             }
         }
+        true
     }
 
     /// A replica applied its own removal: nothing of it acts any more, for good.

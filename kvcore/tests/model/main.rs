@@ -15,6 +15,8 @@
 //! - [`healing`]: from every state, once nothing fails any more, all plans come to their end;
 //! - [`stories`]: the tests.
 //!
+//! `identities` is a smaller model of its own, in which disks are cloned, go back, and are recovered anywhere.
+//!
 //! `examples/model.rs` looks at more states than a test has time for.
 
 // The checker has threads: what the core must not do, its tests may.
@@ -33,6 +35,8 @@ pub mod reductions;
 pub mod state;
 pub mod steps;
 
+#[cfg(test)]
+mod identities;
 #[cfg(test)]
 mod stories;
 

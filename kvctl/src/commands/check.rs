@@ -457,8 +457,18 @@ fn on_those_that_answer(status: &ClusterStatus) -> String {
 fn alarms(status: &ClusterStatus) -> Line {
     let is_told = |code: &str| matches!(code, "node-down" | "disk-full");
     let untold = status.alarms.iter().filter(|alarm| !is_told(&alarm.code));
-    // There is time left for these.
-    let can_wait = |code: &str| matches!(code, "certificate-expiring" | "tls-optional");
+    // There is time left for these, or the cluster has dealt with them.
+    let can_wait = |code: &str| {
+        matches!(
+            code,
+            "certificate-expiring"
+                | "tls-optional"
+                | "duplicate-node"
+                | "node-renamed"
+                | "recovery-ignored"
+                | "data-left-out"
+        )
+    };
     let complaint = |alarm: &Alarm| {
         let verdict = if can_wait(&alarm.code) { Verdict::Warn } else { Verdict::Fail };
         (verdict, format!("{}: {}", alarm.code, alarm.detail))

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use kvapi::recovery::{
-    PastRecovery, RECOVERY_PATH, RecoveryAnswer, RecoveryPreview, RecoveryRequest,
+    PastRecovery, RECOVERY_PATH, RecoveryAnswer, RecoveryPreview, RestartingRecoveryRequest,
 };
 
 use crate::exit::{Exit, Failure};
@@ -16,10 +16,13 @@ pub struct Args {
     /// Skip the confirmation prompt; required when there is no terminal.
     #[arg(long)]
     yes: bool,
+    /// Restart partitions that have no replica left, without their keys.
+    #[arg(long)]
+    restart_empty: bool,
 }
 
 /// Runs the command.
-pub async fn run(globals: &Globals, Args { yes }: Args) -> Result<(), Failure> {
+pub async fn run(globals: &Globals, Args { yes, restart_empty }: Args) -> Result<(), Failure> {
     let found: RecoveryPreview = globals.client().ask(RECOVERY_PATH).await?;
     if found.membership.is_none() && found.partitions.is_empty() {
         return match globals.output {
@@ -27,16 +30,18 @@ pub async fn run(globals: &Globals, Args { yes }: Args) -> Result<(), Failure> {
             Format::Table => output::text(&nothing_lost(&found.past)),
         };
     }
-    output::confirm(&consequence(&found), yes)?;
+    output::confirm(&consequence(&found, restart_empty), yes)?;
     let names = found.gone.iter().map(|name| name.parse());
     let gone = names.collect::<Result<_, _>>().map_err(|error| {
         Failure::new(Exit::CheckFailed, format!("the node's answer names no nodes: {error}"))
     })?;
-    let answer: RecoveryAnswer =
-        globals.client().order(RECOVERY_PATH, &RecoveryRequest { gone }).await?;
+    let lost = found.partitions.iter().filter(|stuck| restart_empty && stuck.from.is_none());
+    let request =
+        RestartingRecoveryRequest { gone, restart_empty: lost.map(|it| it.partition).collect() };
+    let answer: RecoveryAnswer = globals.client().order(RECOVERY_PATH, &request).await?;
     match globals.output {
         Format::Json => output::json(&answer),
-        Format::Table => output::text(&done(&answer, &found)),
+        Format::Table => output::text(&done(&answer, &found, restart_empty)),
     }
 }
 
@@ -54,7 +59,7 @@ fn nothing_lost(past: &[PastRecovery]) -> String {
 }
 
 /// What an operator has to know before.
-fn consequence(found: &RecoveryPreview) -> String {
+fn consequence(found: &RecoveryPreview, restart_empty: bool) -> String {
     let gone = found.gone.join(", ");
     let sources: BTreeSet<&str> =
         found.partitions.iter().filter_map(|stuck| stuck.from.as_deref()).collect();
@@ -74,18 +79,19 @@ fn consequence(found: &RecoveryPreview) -> String {
         ));
     }
     if hopeless > 0 {
+        let then = if restart_empty { "restart with no keys" } else { "stay unavailable" };
         text.push_str(&format!(
-            "{hopeless} partitions have no other copy than those on {gone}: THEIR DATA IS LOST, and they stay unavailable. "
+            "{hopeless} partitions have no other copy than those on {gone}: THEIR DATA IS LOST, and they {then}. "
         ));
     }
     text.push_str(&format!(
-        "{gone} cannot be used again with their current data: wipe their disks, or keep them off. If one of them can \
-         still be started, do that instead."
+        "{gone} cannot be used again with their current data: keep them off, and keep their disks. If one of them can \
+         still be started, do that instead. Start every other node first, including any that joined later."
     ));
     text
 }
 
-fn done(answer: &RecoveryAnswer, found: &RecoveryPreview) -> String {
+fn done(answer: &RecoveryAnswer, found: &RecoveryPreview, restart_empty: bool) -> String {
     let RecoveryAnswer { partitions, without_copy, membership, gone: _ } = answer;
     let mut text = match membership {
         Some(_) => format!("recovered the membership and {partitions} partitions"),
@@ -94,14 +100,16 @@ fn done(answer: &RecoveryAnswer, found: &RecoveryPreview) -> String {
     if *without_copy > 0 {
         let lost = found.partitions.iter().filter(|stuck| stuck.from.is_none());
         let lost: Vec<String> = lost.map(|stuck| stuck.partition.to_string()).collect();
-        text.push_str(&format!(
-            "\nNo replica is left of {}: {}. To save the other keys, run `kvctl backup create DIR --partial` and restore \
-             that into a new cluster.",
-            output::count(u64::from(*without_copy), "partition"),
-            lost.join(", ")
-        ));
+        let (count, lost) = (output::count(u64::from(*without_copy), "partition"), lost.join(", "));
+        text.push_str(&match restart_empty {
+            true => format!("\nRestarted {count} with no keys: {lost}."),
+            false => format!(
+                "\nNo replica is left of {count}: {lost}. To continue without their keys, run `kvctl recover \
+                 --restart-empty`. To save the other keys, run `kvctl backup create DIR --partial`."
+            ),
+        });
     }
-    if *partitions > 0 || *without_copy == 0 {
+    if *partitions > 0 || *without_copy == 0 || restart_empty {
         text.push_str("\nMissing copies are being restored: `kvctl status` shows how far that is.");
     }
     text + "\n"
@@ -119,7 +127,8 @@ mod tests {
         let partitions = vec![StuckPartition { partition: PartitionId::new(9), from: None }];
         let answer =
             RecoveryAnswer { gone: Vec::new(), membership: None, partitions: 0, without_copy: 1 };
-        let text = done(&answer, &RecoveryPreview { partitions, ..RecoveryPreview::default() });
+        let text =
+            done(&answer, &RecoveryPreview { partitions, ..RecoveryPreview::default() }, false);
         assert!(
             text.contains("1 partition: 9.")
                 && text.contains("--partial")

@@ -18,7 +18,10 @@ const AFTER_HELP: &str = "\
 Every option can also be set by an environment variable (--data-dir: KVNODE_DATA_DIR) or in the
 configuration file (data_dir). Options take precedence over variables, variables over the file.
 
-To make a backup from the data directories of stopped nodes, see `kvnode backup --help`.
+These commands work on the data directories of stopped nodes; each has its own --help:
+  kvnode backup          Write a backup from data directories
+  kvnode new-cluster-id  Turn copied data directories into a separate cluster
+  kvnode unfence         Let a fenced node start again
 
 Exit codes: 0 stopped on request; 1 runtime failure; 2 invalid option, variable, key or value;
 3 cannot read the configuration file; 4 address is not loopback, without --credentials or --insecure;
@@ -26,7 +29,7 @@ Exit codes: 0 stopped on request; 1 runtime failure; 2 invalid option, variable,
 12 data directory in use; 13 not a data directory of kvnode; 14 written by another version;
 15 data directory damaged; 16 cannot read or write it; 17 cannot start a thread;
 18 did not stop in time; 19 backup: partitions are missing; 20 backup: different histories;
-74 storage failure; 134 (SIGABRT) internal error.";
+21 fenced; 74 storage failure; 134 (SIGABRT) internal error.";
 
 /// What the program was called for.
 #[derive(Debug)]

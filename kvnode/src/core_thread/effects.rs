@@ -15,6 +15,7 @@ use placement::NodeId;
 use super::background::{Background, Job, WantedDigest};
 use super::load::LoadReport;
 use super::prefetch::Prefetcher;
+use crate::admission::Admissions;
 use crate::alarms::Alarms;
 use crate::clock;
 use crate::copy::{CopyControl, SnapshotReceiver};
@@ -37,6 +38,7 @@ pub(super) struct Executor {
     pub load: LoadReport,
     pub snapshots: SnapshotReceiver,
     pub alarms: Alarms,
+    pub admissions: Admissions,
     pub copies: CopyControl,
     pub database: Database,
     /// Messages of the turn, by receiver: they leave together. Receivers stay, their lists go.
@@ -136,6 +138,13 @@ impl Executor {
                 self.copies.set(limits);
                 self.view.publish(state);
             }
+            Effect::SetAside { group } => {
+                counter!("ringkv_alarms_total").increment(1);
+                let partition = group.label();
+                tracing::error!(%partition, "this replica has writes that its leader does not have, and is set aside; see `kvctl status`");
+            }
+            Effect::RecoveryIgnored(recovery) => self.admissions.ignored(&recovery, &self.view),
+            Effect::Fenced(fence) => self.admissions.fence(fence, "a peer", &self.view),
             Effect::DataReplaced { group } => self.alarms.data_replaced(group),
             Effect::DifferenceOver { group } => self.alarms.difference_over(group),
             Effect::Alarm(alarm) => {

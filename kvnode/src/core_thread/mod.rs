@@ -17,6 +17,7 @@ use kvcore::{Core, CoreConfig, Event};
 use metrics::{Histogram, histogram};
 use tokio::sync::oneshot;
 
+use crate::admission::Admissions;
 use crate::alarms::Alarms;
 use crate::clock;
 use crate::copy::{CopyControl, ReceiverParts, SnapshotReceiver};
@@ -48,6 +49,7 @@ pub(crate) struct CoreThread {
     pub groups: GroupTable,
     pub peers: Peers,
     pub alarms: Alarms,
+    pub admissions: Admissions,
     pub disk: Arc<DiskGuard>,
     pub copies: CopyControl,
     pub copy_threads: Threads,
@@ -68,7 +70,7 @@ impl CoreThread {
     /// When the system starts no thread.
     pub fn spawn(self) -> std::io::Result<Started> {
         let Self { config, boot, database, handle, inputs, view, groups, peers, alarms, .. } = self;
-        let Self { disk, copies, copy_threads: threads, .. } = self;
+        let Self { disk, copies, copy_threads: threads, admissions, .. } = self;
         // A node that stopped between accepting a cluster and creating its replicas has accepted a
         // view and none in force: the core is given it again, before any message.
         let accepted = match &boot.view {
@@ -110,6 +112,7 @@ impl CoreThread {
             peers,
             sync,
             alarms,
+            admissions,
             copies,
             database: database.clone(),
             outgoing: HashMap::new(),

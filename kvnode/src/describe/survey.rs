@@ -102,11 +102,14 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
 
     /// A group by the newest configuration that is reported, else by the cluster state.
     fn group(&self, group: GroupId, replicas: &[Reported<'_>]) -> Group {
-        let commit = replicas.iter().map(|(_, raft)| raft.commit).max().unwrap_or(0);
+        // What was set aside tells nothing of the group.
+        let followed = || replicas.iter().filter(|(_, raft)| !raft.is_set_aside);
+        let commit = followed().map(|(_, raft)| raft.commit).max().unwrap_or(0);
         let leaders = replicas.iter().filter(|(_, raft)| raft.part == Part::Leader);
         let first = leaders.max_by_key(|(_, raft)| raft.term).map_or(0, |(_, raft)| raft.first);
-        let is_behind =
-            |raft: &RaftReport| raft.applied + BEHIND_ENTRIES < commit || raft.applied + 1 < first;
+        let is_behind = |raft: &RaftReport| {
+            raft.is_set_aside || raft.applied + BEHIND_ENTRIES < commit || raft.applied + 1 < first
+        };
         let voter = |node: &NodeId| {
             let own = replicas.iter().find(|(holder, _)| holder == node);
             let state = match own {
@@ -119,7 +122,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
             Voter { node: *node, state }
         };
         let voters = |nodes: &[NodeId]| nodes.iter().map(voter).collect::<Vec<_>>();
-        let with_voters = replicas.iter().filter(|(_, raft)| !raft.voters.is_empty());
+        let with_voters = followed().filter(|(_, raft)| !raft.voters.is_empty());
         let Some((_, newest)) = with_voters.max_by_key(|(_, raft)| (raft.applied, raft.term))
         else {
             let state = &self.view.state;

@@ -156,7 +156,14 @@ pub fn next_step(
 ) -> Option<String> {
     let plan = view.state.plans.iter().rev().find(|plan| !plan.is_over());
     let elect = || "wait a few seconds: partitions are electing a leader".to_owned();
+    let is_lost = |partition: &placement::PartitionId| {
+        view.state.voters(*partition).iter().all(|voter| view.state.is_barred(voter.node))
+    };
+    let lost = || {
+        "partitions have no replica left: `kvctl recover --restart-empty` restarts them without keys".to_owned()
+    };
     restart(view, nodes, availability)
+        .or_else(|| availability.without_majority.iter().any(is_lost).then(lost))
         .or_else(|| (availability.partitions_electing > 0).then(elect))
         .or_else(|| free_space(nodes))
         .or_else(|| correct(nodes))
@@ -282,11 +289,12 @@ fn staged(view: &View) -> Option<String> {
     is_staged.then(|| "changes are staged: `kvctl plan show`, then `kvctl plan apply`".to_owned())
 }
 
-/// A member that was started with settings that it cannot have.
+/// A member that was started with settings that it cannot have, or with data of another history.
 fn correct(nodes: &[NodeStatus]) -> Option<String> {
     nodes.iter().find_map(|node| {
         let alarms = &node.info.as_ref()?.alarms;
-        let refused = alarms.iter().find(|it| it.code == Standing::RegistrationRefused.code())?;
+        let codes = [Standing::RegistrationRefused.code(), "history-differs"];
+        let refused = alarms.iter().find(|it| codes.contains(&it.code.as_str()))?;
         Some(format!("{}: {}", node.name, refused.detail))
     })
 }

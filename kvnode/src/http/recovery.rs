@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use kvapi::recovery::{
-    PastRecovery, RECOVERY_PATH, RecoveryAnswer, RecoveryPreview, RecoveryRequest, StuckPartition,
+    PastRecovery, RECOVERY_PATH, RecoveryAnswer, RecoveryPreview, RestartingRecoveryRequest,
+    StuckPartition,
 };
 
 use super::app::App;
@@ -34,16 +35,17 @@ pub async fn preview(
 #[utoipa::path(
     post,
     path = RECOVERY_PATH,
-    request_body = RecoveryRequest,
+    request_body = RestartingRecoveryRequest,
     responses((status = 200, description = "It goes on", body = RecoveryAnswer))
 )]
 pub async fn recover(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
-    Json(RecoveryRequest { gone }): Json<RecoveryRequest>,
+    Json(RestartingRecoveryRequest { gone, restart_empty }): Json<RestartingRecoveryRequest>,
 ) -> Result<Json<RecoveryAnswer>, Refusal> {
-    let done = recovery::recover(app.service(), &gone, deadline).await;
+    let restart_empty = restart_empty.into_iter().collect();
+    let done = recovery::recover(app.service(), &gone, &restart_empty, deadline).await;
     let done = done.map_err(|error| app.refused(error))?;
     let recovered = done.partitions.values().flatten().count();
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);

@@ -1,47 +1,20 @@
-//! `kvnode backup`: writes an ordinary backup from the data directories of stopped nodes.
-//!
-//! Every partition is read twice. The first pass finds the most advanced replica that is readable, so that nothing is
-//! written before it is known what is missing.
+//! The commands that work on the data directories of stopped nodes.
 
+mod backup;
 mod choose;
+mod new_cluster_id;
 mod replay;
+mod unfence;
 mod write;
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use backup::{Item, Manifest, PartitionPoint};
 use clap::Parser;
-use kvapi::claim::{MIRROR_KEY, RESTORE_KEY};
-use storage::{OpenError, StoppedStore, chain, with_original_paths};
+use storage::{OpenError, StoppedStore};
 
-use crate::clock;
-use choose::{Choice, History};
-use write::Writer;
-
-/// Write a backup from the data directories of stopped nodes
-///
-/// The directories are not changed, and may be of any version of ringkv. Each partition is taken from its most advanced
-/// replica. Restore the result with `kvctl restore`.
-#[derive(Debug, Parser)]
-#[command(name = "kvnode backup", bin_name = "kvnode backup")]
-struct Args {
-    /// Data directories; pass all that you have
-    #[arg(value_name = "DATA_DIR", required = true)]
-    directories: Vec<PathBuf>,
-    /// New or empty directory for the backup
-    #[arg(long, value_name = "DIR")]
-    to: PathBuf,
-    /// If the directories have different histories, use the history of this one
-    #[arg(long, value_name = "DATA_DIR")]
-    history_of: Option<PathBuf>,
-    /// Write the backup even if partitions are missing or damaged
-    #[arg(long)]
-    partial: bool,
-}
-
-/// Why no backup was written.
+/// Why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
     #[error("{0}")]
@@ -52,6 +25,8 @@ pub(crate) enum Error {
     NotADataDirectory(PathBuf),
     #[error("cannot write the backup to {}", .0.display())]
     Write(PathBuf, #[source] io::Error),
+    #[error("cannot change data directory {}", .0.display())]
+    Change(PathBuf, #[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("none of the directories holds readable data of a cluster")]
     Nothing,
     #[error("keys are missing from {0}: add directories, or pass --partial to back up the rest")]
@@ -60,136 +35,49 @@ pub(crate) enum Error {
     Histories,
 }
 
-/// Runs the command. `arguments` start with its name.
-pub(crate) fn run(arguments: &[OsString]) -> Result<(), Error> {
-    let args = match Args::try_parse_from(arguments) {
-        Ok(args) => args,
+/// Runs the command that `arguments` start with; `None` if they start with none.
+pub(crate) fn run(arguments: &[OsString]) -> Option<Result<(), Error>> {
+    Some(match arguments.first()?.to_str()? {
+        "backup" => parse_and(arguments, backup::run),
+        "new-cluster-id" => parse_and(arguments, new_cluster_id::run),
+        "unfence" => parse_and(arguments, unfence::run),
+        _ => return None,
+    })
+}
+
+fn parse_and<A: Parser>(
+    arguments: &[OsString],
+    run: fn(&A) -> Result<(), Error>,
+) -> Result<(), Error> {
+    match A::try_parse_from(arguments) {
+        Ok(args) => run(&args),
         Err(error) if error.use_stderr() => {
             let text = error.render().to_string();
             let reason =
                 text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
-            return Err(Error::Usage(format!("{reason}; see `kvnode backup --help`")));
+            Err(Error::Usage(format!("{reason}; see `{} --help`", A::command().get_name())))
         }
-        Err(help) => return help.print().map_err(|error| Error::Usage(error.to_string())),
-    };
-    let not_written = |error| Error::Write(args.to.clone(), error);
-    write::check_target(&args.to, &args.directories)?;
-    let stores = open(&args.directories)?;
-    let history = History::choose(&stores, args.history_of.as_deref())?;
-    let choices: Vec<_> =
-        history.cluster.bits.partitions().map(|it| (it, history.replica_of(it))).collect();
-
-    let mut manifest = Manifest::new(history.cluster.id.to_string(), clock::wall_ms());
-    let is_whole = |choice: &Option<Choice<'_>>| choice.as_ref().is_some_and(|it| it.is_readable);
-    manifest.missing_partitions =
-        choices.iter().filter(|(_, it)| !is_whole(it)).map(|(it, _)| it.get()).collect();
-    let (missing, is_partial) =
-        (list(&manifest.missing_partitions), !manifest.missing_partitions.is_empty());
-    if choices.iter().all(|(_, choice)| choice.is_none()) {
-        return Err(Error::Nothing);
+        Err(help) => help.print().map_err(|error| Error::Usage(error.to_string())),
     }
-    if is_partial && !args.partial {
-        return Err(Error::Missing(missing));
-    }
-
-    let mut writer = Writer::create(&args.to).map_err(not_written)?;
-    for (partition, choice) in choices {
-        let Some(Choice { replay, may_be_old, is_readable }) = choice else { continue };
-        let take = |item: Item| {
-            if [MIRROR_KEY, RESTORE_KEY].iter().any(|marker| marker.as_bytes() == item.key()) {
-                warn("a restore or mirror was still filling this cluster, so keys may be missing");
-                return Ok(());
-            }
-            writer.push(item)
-        };
-        if !is_readable {
-            replay.salvage(take).map_err(not_written)?;
-        } else if let Err(damage) = replay.items(take).map_err(not_written)? {
-            return Err(not_written(io::Error::other(format!(
-                "partition {partition} is damaged {damage}"
-            ))));
-        }
-        // With another hash, the keys of a partition are not in one range of positions.
-        if history.cluster.has_current_hash {
-            writer.write_sorted().map_err(not_written)?;
-        }
-        let (version, clock_ms) = (replay.state.version.get(), replay.state.clock_ms);
-        manifest.version = manifest.version.max(version);
-        let (index, node) = (replay.last.index.get(), replay.store.path.display().to_string());
-        let partition = partition.get();
-        manifest.partitions.push(PartitionPoint {
-            partition,
-            index,
-            version,
-            clock_ms,
-            node,
-            may_be_old,
-        });
-    }
-    let name = writer.finish(&mut manifest).map_err(not_written)?;
-
-    let old: Vec<u32> =
-        manifest.partitions.iter().filter(|it| it.may_be_old).map(|it| it.partition).collect();
-    if !old.is_empty() {
-        let which = if old.len() == manifest.partitions.len() {
-            "all partitions".to_owned()
-        } else {
-            list(&old)
-        };
-        warn(&format!(
-            "the newest writes may be missing from {which}: no majority of intact replicas was found"
-        ));
-    }
-    if is_partial {
-        warn(&format!("keys are missing from {missing}"));
-    }
-    // The backup exists, whether or not anybody reads this.
-    let _ =
-        writeln!(io::stdout(), "backup       {name}\nrecords      {}", manifest.content.records);
-    Ok(())
 }
 
-/// Opens the directories. One that is damaged is left out: others may have its partitions.
-fn open(directories: &[PathBuf]) -> Result<Vec<StoppedStore>, Error> {
-    let mut stores: Vec<StoppedStore> = Vec::new();
-    for directory in directories {
-        match StoppedStore::look_at(directory) {
-            (false, _) => return Err(Error::NotADataDirectory(directory.clone())),
-            (true, false) => {
-                warn(&format!(
-                    "{} is left out, because db/CURRENT is missing",
-                    directory.display()
-                ));
-                continue;
-            }
-            (true, true) => {}
-        }
-        match StoppedStore::open(directory) {
-            Ok(store) if store.cluster.is_none() => {
-                warn(&format!("{} belongs to no cluster", directory.display()))
-            }
-            Ok(store) => {
-                for loss in &store.losses {
-                    warn(&format!("{} may lack writes: {loss}", directory.display()));
-                }
-                stores.push(store);
-            }
-            Err(OpenError::Damaged { source, .. }) => {
-                warn(&format!(
-                    "{} is left out, because it is damaged: {}",
-                    directory.display(),
-                    with_original_paths(&chain(&source), directory)
-                ));
-            }
-            Err(error) => return Err(Error::Open(error)),
-        }
+/// Locks a directory that is a node's.
+fn lock(directory: &Path) -> Result<std::fs::File, Error> {
+    match StoppedStore::look_at(directory) {
+        (false, _) => Err(Error::NotADataDirectory(directory.to_owned())),
+        (true, _) => storage::lock_directory(directory).map_err(Error::Open),
     }
-    Ok(stores)
 }
 
-fn list(numbers: &[u32]) -> String {
-    let noun = if numbers.len() == 1 { "partition" } else { "partitions" };
-    format!("{noun} {}", numbers.iter().map(u32::to_string).collect::<Vec<_>>().join(", "))
+fn not_changed<E: std::error::Error + Send + Sync + 'static>(
+    directory: &Path,
+) -> impl Fn(E) -> Error {
+    move |error| Error::Change(directory.to_owned(), Box::new(error))
+}
+
+fn say(text: &str) {
+    // The work is done, whether or not anybody reads this.
+    let _ = writeln!(io::stdout(), "{text}");
 }
 
 fn warn(text: &str) {

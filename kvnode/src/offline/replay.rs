@@ -66,7 +66,13 @@ impl<'a> Replay<'a> {
     pub fn remnant(&self) -> Remnant {
         let (replica, last) = (self.record.replica, self.last);
         let applied = self.store.replicas[&self.partition].1.applied.index;
-        Remnant { replica, applied, last, is_voter: self.record.configuration.is_voter(replica) }
+        Remnant {
+            is_set_aside: self.record.is_set_aside,
+            replica,
+            applied,
+            last,
+            is_voter: self.record.configuration.is_voter(replica),
+        }
     }
 
     /// Passes on every live record. The outer error is that of `take`. The inner one says after which key the stored

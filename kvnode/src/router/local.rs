@@ -382,8 +382,8 @@ impl LocalStore {
     /// Replaces the data here of these partitions by that of other nodes.
     pub async fn replace_data(&self, partitions: Vec<PartitionId>) {
         tracing::warn!("data of {} partitions is replaced, as ordered", partitions.len());
-        for partition in partitions {
-            let group = GroupId::of_partition(partition);
+        // The replica of group 0 is replaced only if it was set aside.
+        for group in partitions.into_iter().map(GroupId::of_partition).chain([GroupId::CLUSTER]) {
             self.core.deliver(Event::ReplaceData { group }).await;
         }
     }

@@ -37,6 +37,8 @@ const TAG_ORPHAN: u8 = 11;
 const TAG_VIEW_CHANGES: u8 = 12;
 const TAG_GROUP_HEARTBEATS: u8 = 13;
 const TAG_GROUP_HEARTBEAT_ANSWERS: u8 = 14;
+const TAG_OUTLINE_REQUEST: u8 = 15;
+const TAG_OUTLINE: u8 = 16;
 
 /// Why a body is none.
 #[derive(Debug, Error)]
@@ -80,7 +82,9 @@ pub fn message_size(message: &PeerMessage) -> usize {
             | PeerMessage::SnapshotTaking { .. }
             | PeerMessage::Destroy { .. }
             | PeerMessage::Destroyed { .. }
+            | PeerMessage::OutlineRequest { .. }
             | PeerMessage::Orphan { .. } => 0,
+            PeerMessage::Outline { outline, .. } => size_of_val(&outline.tenures[..]),
             PeerMessage::GroupHeartbeats { sent: _, heartbeats: groups }
             | PeerMessage::GroupHeartbeatAnswers { sent: _, answers: groups } => {
                 groups.len() * GROUP_HEARTBEAT_BYTES
@@ -118,6 +122,8 @@ pub fn message_items(message: &PeerMessage) -> usize {
         | PeerMessage::Digest { .. }
         | PeerMessage::Destroy { .. }
         | PeerMessage::Destroyed { .. }
+        | PeerMessage::OutlineRequest { .. }
+        | PeerMessage::Outline { .. }
         | PeerMessage::Orphan { .. } => 1,
         PeerMessage::Report(reports) => 1 + reports.len(),
         PeerMessage::GroupHeartbeats { sent: _, heartbeats: groups }
@@ -165,6 +171,12 @@ pub fn append_message(body: &mut Vec<u8>, message: &PeerMessage) {
             append_value(body, TAG_DESTROYED, &(group, replica));
         }
         PeerMessage::Orphan { group, replica } => append_value(body, TAG_ORPHAN, &(group, replica)),
+        PeerMessage::OutlineRequest { group, from } => {
+            append_value(body, TAG_OUTLINE_REQUEST, &(group, from))
+        }
+        PeerMessage::Outline { group, from, to, outline } => {
+            append_value(body, TAG_OUTLINE, &(group, from, to, outline));
+        }
     }
 }
 
@@ -239,6 +251,14 @@ fn parse_message(tag: u8, group: GroupId, bytes: &[u8]) -> Result<PeerMessage, B
         TAG_ORPHAN => {
             let (group, replica) = codec::decode(bytes)?;
             Ok(PeerMessage::Orphan { group, replica })
+        }
+        TAG_OUTLINE_REQUEST => {
+            let (group, from) = codec::decode(bytes)?;
+            Ok(PeerMessage::OutlineRequest { group, from })
+        }
+        TAG_OUTLINE => {
+            let (group, from, to, outline) = codec::decode(bytes)?;
+            Ok(PeerMessage::Outline { group, from, to, outline })
         }
         tag => Err(BodyError::UnknownTag { tag }),
     }

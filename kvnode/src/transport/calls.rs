@@ -19,6 +19,7 @@ use super::frame::{FrameError, FrameKind, FrameReader, Sender, append_frame};
 use super::halves::ReadHalf;
 use super::hello::{Channel, Greeted};
 use super::link::Link;
+use super::meeting::Wire;
 use super::outbox::{BUFFER_BYTES_KEPT, FRAME_BYTES_SOFT};
 use super::request::{PeerAnswer, PeerRequest};
 
@@ -198,9 +199,10 @@ impl CallsTask {
 
     /// Uses a connection until it ends; what was sent and not answered by then is lost.
     async fn drive(&mut self, link: &Link, connection: Greeted) -> Result<(), FrameError> {
-        let Greeted { node: _, mut reader, mut writer } = connection;
+        let Greeted { wire: Wire { mut reader, mut writer, .. }, mut pass } = connection;
         let pending = Pending::default();
         let ended = tokio::select! {
+            () = pass.revoked() => Err(FrameError::Truncated),
             ended = read_answers(&mut reader, &pending) => ended,
             ended = self.write_requests(link, &mut writer, &pending) => ended,
         };

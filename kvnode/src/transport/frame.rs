@@ -56,6 +56,8 @@ pub enum FrameKind {
     Requests,
     /// Answers, each with its request's id.
     Answers,
+    /// A step of the meeting that follows the greeting. Since feature level 8.
+    Meeting,
 }
 
 impl FrameKind {
@@ -66,6 +68,7 @@ impl FrameKind {
             Self::Messages => 3,
             Self::Requests => 4,
             Self::Answers => 5,
+            Self::Meeting => 6,
         }
     }
 
@@ -76,6 +79,7 @@ impl FrameKind {
             3 => Some(Self::Messages),
             4 => Some(Self::Requests),
             5 => Some(Self::Answers),
+            6 => Some(Self::Meeting),
             _ => None,
         }
     }
@@ -84,7 +88,7 @@ impl FrameKind {
     #[must_use]
     pub const fn body_bytes_max(self) -> usize {
         match self {
-            Self::Hello | Self::HelloAnswer => GREETING_BYTES_MAX,
+            Self::Hello | Self::HelloAnswer | Self::Meeting => GREETING_BYTES_MAX,
             Self::Messages | Self::Requests | Self::Answers => BODY_BYTES_MAX,
         }
     }

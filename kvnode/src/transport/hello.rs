@@ -17,8 +17,10 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::frame::{Frame, FrameError, FrameKind, FrameReader, Sender, append_frame};
-use super::halves::{ReadHalf, WriteHalf, split};
+use super::halves::split;
+use super::meeting::{NotMet, Wire};
 use super::socket;
+use crate::admission::Pass;
 use crate::identity::LocalNode;
 use crate::view::View;
 
@@ -26,6 +28,9 @@ use crate::view::View;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the other end may take to greet.
 pub(super) const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The end of the host names that `kvnode new-cluster-id` puts in place of old addresses. They are never looked up.
+pub const FORGOTTEN_DOMAIN: &str = ".forgotten.invalid";
 
 /// What a connection is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,6 +157,14 @@ pub enum ConnectError {
         /// The other node's cluster.
         theirs: ClusterId,
     },
+    /// The two processes do not admit each other.
+    #[error("{address} is not admitted: {source}")]
+    NotMet {
+        /// The address.
+        address: String,
+        /// Why.
+        source: NotMet,
+    },
     /// The node is not in the directory.
     #[error("node {node} is not in the directory")]
     UnknownNode {
@@ -172,26 +185,42 @@ impl ConnectError {
             Self::Refused { .. } => "refused",
             Self::OtherNode { .. } => "other_node",
             Self::OtherCluster { .. } => "other_cluster",
+            Self::NotMet { .. } => "not_admitted",
             Self::UnknownNode { .. } => "unknown_node",
         }
     }
 }
 
-/// A connection on which both ends have greeted.
+/// A connection that may be used until its pass is revoked.
 #[derive(Debug)]
 pub(super) struct Greeted {
-    pub node: NodeId,
-    pub reader: FrameReader<ReadHalf>,
-    pub writer: WriteHalf,
+    pub wire: Wire,
+    pub pass: Pass,
 }
 
-/// Dials an address and greets.
+/// Dials an address, greets, and meets whoever answers.
 pub(super) async fn dial(
     local: &LocalNode,
     address: &str,
     expected: Option<NodeId>,
     channel: Channel,
 ) -> Result<Greeted, ConnectError> {
+    let mut wire = greet(local, address, expected, channel).await?;
+    let address = address.to_owned();
+    match wire.meet(local, true).await {
+        Ok(pass) => Ok(Greeted { wire, pass }),
+        Err(NotMet::Frame(source)) => Err(ConnectError::Protocol { address, source }),
+        Err(source) => Err(ConnectError::NotMet { address, source }),
+    }
+}
+
+/// Dials an address and greets.
+pub(super) async fn greet(
+    local: &LocalNode,
+    address: &str,
+    expected: Option<NodeId>,
+    channel: Channel,
+) -> Result<Wire, ConnectError> {
     let silent = || ConnectError::Silent { address: address.to_owned() };
     let protocol = |source| ConnectError::Protocol { address: address.to_owned(), source };
     let untrusted = |reason| ConnectError::Untrusted { address: address.to_owned(), reason };
@@ -206,7 +235,8 @@ pub(super) async fn dial(
         peer_address: local.registration().peer_address.clone(),
         expected,
     };
-    let greeting = greeting(local, FrameKind::Hello, &hello);
+    let sender = Sender::of(local);
+    let greeting = greeting_of(&sender, FrameKind::Hello, &hello);
     let exchange = async {
         writer.write_all(&greeting).await?;
         writer.flush().await?;
@@ -222,20 +252,19 @@ pub(super) async fn dial(
     {
         return Err(ConnectError::OtherNode { address: address.to_owned(), expected, found });
     }
-    match answer {
-        HelloAnswer::Welcome { name } => {
-            check_name(local, certified.as_ref(), &name, found).map_err(untrusted)?;
-        }
+    let name = match answer {
+        HelloAnswer::Welcome { name } => name,
         HelloAnswer::Refused(refusal) => {
             return Err(ConnectError::Refused { address: address.to_owned(), refusal });
         }
-    }
+    };
+    check_name(local, certified.as_ref(), &name, found).map_err(untrusted)?;
     if let (Some(ours), Some(theirs)) = (local.cluster(), frame.sender.cluster)
         && ours != theirs
     {
         return Err(ConnectError::OtherCluster { address: address.to_owned(), ours, theirs });
     }
-    Ok(Greeted { node: found, reader, writer })
+    Ok(Wire { node: found, name, level: sender.level.max(frame.sender.level), reader, writer })
 }
 
 /// Connects to an address; encrypted, and with the name in the other's certificate, where this node has credentials.
@@ -261,6 +290,11 @@ async fn open(
 
 async fn connect(address: &str) -> Result<TcpStream, ConnectError> {
     let unreachable = |source| ConnectError::Unreachable { address: address.to_owned(), source };
+    if address.contains(FORGOTTEN_DOMAIN) {
+        return Err(unreachable(std::io::Error::other(
+            "its new address is not known; name it in --seeds",
+        )));
+    }
     let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address))
         .await
         .map_err(|_elapsed| ConnectError::Silent { address: address.to_owned() })?
@@ -331,11 +365,16 @@ pub(super) fn judge(local: &LocalNode, frame: &Frame, hello: &Hello) -> Result<(
 
 /// A greeting's bytes.
 pub(super) fn greeting<T: Serialize>(local: &LocalNode, kind: FrameKind, body: &T) -> Vec<u8> {
+    greeting_of(&Sender::of(local), kind, body)
+}
+
+/// The same, for whoever has to know the feature level in it.
+pub(super) fn greeting_of<T: Serialize>(sender: &Sender, kind: FrameKind, body: &T) -> Vec<u8> {
     let mut bytes = Vec::new();
-    append_frame(&mut bytes, kind, &Sender::of(local), |buffer| {
+    append_frame(&mut bytes, kind, sender, |buffer| {
         buffer.extend_from_slice(&codec::encode(body));
     })
-    .expect("two names and an address are shorter than a greeting may be");
+    .expect("names, addresses and recoveries are shorter than a greeting may be");
     bytes
 }
 

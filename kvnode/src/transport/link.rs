@@ -88,8 +88,12 @@ impl Link {
         let mut dialled = Err(ConnectError::UnknownNode { node });
         for address in [claimed, address].into_iter().flatten() {
             dialled = dial(&self.local, &address, Some(node), channel).await;
-            if dialled.is_ok() {
-                break;
+            match dialled {
+                Ok(_) => break,
+                Err(ConnectError::Silent { .. }) => {
+                    self.local.admissions().note_silence(node, &address)
+                }
+                Err(_) => {}
             }
         }
         match dialled {

@@ -21,12 +21,13 @@ use tokio::time::timeout;
 
 use super::answers::{AnswerQueue, Answerer, write_answers};
 use super::body::{BodyError, parse_messages, parse_requests};
-use super::frame::{Frame, FrameError, FrameKind, FrameReader};
+use super::frame::{Frame, FrameError, FrameKind, FrameReader, Sender};
 use super::halves::{ReadHalf, WriteHalf, split};
 use super::hello::{
-    Channel, GREETING_TIMEOUT, Hello, HelloAnswer, HelloRefusal, check_name, greeting, judge,
+    Channel, GREETING_TIMEOUT, Hello, HelloAnswer, HelloRefusal, check_name, greeting_of, judge,
     parse_greeting,
 };
+use super::meeting::{NotMet, Wire};
 use super::places::Places;
 use super::request::{PeerAnswer, PeerRefusal, PeerRequest};
 use super::socket;
@@ -98,6 +99,8 @@ enum Closed {
     Frame(#[from] FrameError),
     #[error("{0}")]
     Body(#[from] BodyError),
+    #[error("{0}")]
+    NotMet(#[from] NotMet),
     #[error("refused: {0}")]
     Refused(HelloRefusal),
     #[error("a frame came from another node than the one that greeted")]
@@ -121,6 +124,8 @@ impl Closed {
         matches!(
             self,
             Self::Frame(FrameError::Io(_) | FrameError::Truncated)
+                // A probe ends early, and a rejection has its alarm.
+                | Self::NotMet(NotMet::Frame(FrameError::Io(_) | FrameError::Truncated) | NotMet::Rejected | NotMet::Overtaken)
                 | Self::Refused(
                     HelloRefusal::NoCluster
                         | HelloRefusal::OtherNode { .. }
@@ -254,6 +259,9 @@ impl Connection {
         };
         // Somebody looked whether the port is open.
         let Some(first) = first? else { return Ok(()) };
+        if self.local.admissions().is_fenced() {
+            return Ok(());
+        }
         let hello: Hello = parse_greeting(&first, FrameKind::Hello)?;
         let proven = check_name(&self.local, certified.as_ref(), &hello.name, first.sender.node);
         proven.map_err(Closed::Untrusted)?;
@@ -262,21 +270,33 @@ impl Connection {
             Ok(()) => HelloAnswer::Welcome { name: self.local.registration().name.clone() },
             Err(refusal) => HelloAnswer::Refused(refusal.clone()),
         };
-        let answer = greeting(&self.local, FrameKind::HelloAnswer, &answer);
+        let sender = Sender::of(&self.local);
+        let answer = greeting_of(&sender, FrameKind::HelloAnswer, &answer);
         writer.write_all(&answer).await.map_err(FrameError::Io)?;
         writer.flush().await.map_err(FrameError::Io)?;
         verdict.map_err(Closed::Refused)?;
 
         let Hello { name, peer_address, .. } = hello;
+        let level = sender.level.max(first.sender.level);
+        let mut wire = Wire { node: first.sender.node, name, level, reader, writer };
+        let mut pass = wire.meet(&self.local, false).await?;
+        let Wire { name, mut reader, mut writer, .. } = wire;
         self.local.note_address(first.sender.node, &peer_address);
         self.local.note_greeting(first.sender.node);
         let remote = Remote { node: first.sender.node, name, peer_address, address };
         // The other end of it is there as long as this task.
         let _ = self.greetings.send((tokio::task::id(), remote.node));
-        let ended = match hello.channel {
-            // The writer is kept: to let it go would end the connection.
-            Channel::Messages => self.take_messages(&mut reader, &remote).await,
-            Channel::Requests => self.take_requests(&mut reader, &mut writer, &remote).await,
+        let served = async {
+            match hello.channel {
+                // The writer is kept: to let it go would end the connection.
+                Channel::Messages => self.take_messages(&mut reader, &remote).await,
+                Channel::Requests => self.take_requests(&mut reader, &mut writer, &remote).await,
+            }
+        };
+        let ended = tokio::select! {
+            biased;
+            () = pass.revoked() => Ok(()),
+            ended = served => ended,
         };
         ended.map_err(|closed| Closed::Of(remote.name, Box::new(closed)))
     }

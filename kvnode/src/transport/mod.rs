@@ -4,6 +4,7 @@
 //! Invariants
 //! * Nothing passes before both ends have said who they are and found that they belong together. Where nodes have
 //!   credentials, they have proven it.
+//! * From feature level 8, connections to two incarnations of a node are never open at once.
 //! * Every queue is bounded in number and in bytes. Messages are dropped when theirs is full,
 //!   requests refused.
 //! * A request reported as not sent was not: no byte of it was handed to the socket.
@@ -16,6 +17,7 @@ mod halves;
 mod hello;
 mod link;
 mod listener;
+mod meeting;
 mod outbox;
 mod peers;
 mod places;
@@ -25,7 +27,7 @@ mod socket;
 
 pub use answers::Answerer;
 pub use calls::{CallError, NotSent};
-pub use hello::{ConnectError, HelloRefusal};
+pub use hello::{ConnectError, FORGOTTEN_DOMAIN, HelloRefusal};
 pub use listener::{Listener, PeerService};
 pub use peers::{AddressCallError, Peers};
 pub use request::{Identity, PeerAnswer, PeerRefusal, PeerRequest};

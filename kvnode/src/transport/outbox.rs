@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use kvcore::Level;
 use kvcore::message::PeerMessage;
 use metrics::{Counter, Histogram, counter, histogram};
 use placement::NodeId;
@@ -16,6 +17,7 @@ use super::body::{ITEMS_PER_FRAME_MAX, append_message, message_items, message_si
 use super::frame::{FrameError, FrameKind, Sender, append_frame};
 use super::hello::{Channel, Greeted};
 use super::link::Link;
+use super::meeting::Wire;
 
 /// Batches, one per turn of the core, that may wait for one peer.
 const BATCHES_MAX: usize = 1024;
@@ -91,12 +93,15 @@ impl OutboxTask {
     }
 
     async fn drive(&mut self, link: &Link, connection: Greeted) -> Result<(), FrameError> {
-        let Greeted { node: _, mut reader, mut writer } = connection;
+        let Greeted { wire, mut pass } = connection;
+        let has_met = wire.has_meeting();
+        let Wire { mut reader, mut writer, .. } = wire;
         let mut buffer = Vec::new();
         let mut batches = Vec::new();
         loop {
             tokio::select! {
                 biased;
+                () = pass.revoked() => return Err(FrameError::Truncated),
                 // Nothing comes back on this connection but its end.
                 ended = reader.next() => return ended.and(Err(FrameError::Truncated)),
                 count = self.batches.recv_many(&mut batches, BATCHES_MAX) => if count == 0 {
@@ -124,6 +129,10 @@ impl OutboxTask {
                     buffer.clear();
                     buffer.shrink_to(BUFFER_BYTES_KEPT);
                 }
+            }
+            if !has_met && sender.level >= Level::EIGHTH {
+                // The upgrade is finished: the next connection records both incarnations.
+                return Ok(());
             }
         }
     }

@@ -20,6 +20,7 @@ use super::calls::{CallError, Calls, NotSent, calls};
 use super::frame::{FrameError, FrameKind, Sender, append_frame};
 use super::hello::{Channel, ConnectError, Greeted, dial};
 use super::link::{Link, Troubles};
+use super::meeting::Wire;
 use super::outbox::{Outbox, outbox};
 use super::request::{PeerAnswer, PeerRequest};
 use crate::identity::LocalNode;
@@ -153,7 +154,7 @@ impl Peers {
         deadline: Instant,
     ) -> Result<(NodeId, Result<PeerAnswer, DecodeError>), FrameError> {
         const ID: u64 = 1;
-        let Greeted { node, mut reader, mut writer } = connection;
+        let Wire { node, mut reader, mut writer, .. } = connection.wire;
         let mut buffer = Vec::new();
         let sender = Sender::of(&self.shared.local);
         let remaining = deadline.saturating_duration_since(Instant::now());

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use kvapi::Consistency;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, Registration};
+use kvcore::identity::Fence;
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Revision, SnapshotId};
 use placement::{Epoch, NodeId, PartitionId};
@@ -125,6 +126,13 @@ pub enum PeerRequest {
     },
     /// Start a compaction of the receiver's store, or report its progress. Since feature level 7.
     Compaction(CompactionCall),
+    /// The sender is about to stop. Since feature level 8.
+    Fenced {
+        /// Why.
+        fence: Fence,
+        /// Its name and address; the receiver's directory may not have it.
+        sender: String,
+    },
 }
 
 /// The answer to a [`PeerRequest`].
@@ -310,6 +318,7 @@ impl PeerRequest {
                 | Self::ReadIndex { .. }
                 | Self::Traffic { .. }
                 | Self::Compaction(_)
+                | Self::Fenced { .. }
                 | Self::SupportedLevel => 512,
                 Self::RecoverGroup0 { gone } => 16 * gone.len(),
                 Self::ReplaceData { partitions } => 4 * partitions.len(),

@@ -123,7 +123,8 @@ mod tests {
     #[test]
     fn a_recovery_begins_another_history() {
         let (view, gone) = (first_view(), [2, 3].map(NodeId::from_u128).into());
-        let recovered = refounded(&view.state, NodeId::from_u128(1), &gone, 0);
+        let recovered =
+            refounded(&view.state, (NodeId::from_u128(1), Default::default()), &gone, 0);
         assert_ne!(History::of(&View::new(recovered.into())), History::of(&view));
     }
 }

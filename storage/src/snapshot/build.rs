@@ -110,6 +110,7 @@ impl Building<'_> {
             bytes: total.bytes,
             checksum: total.checksum(),
             system_chunks: total.chunks - of_records,
+            tenures: record.tenures.clone(),
         };
         let position = progress.applied;
         self.output.finish(&Description { group, position, manifest: manifest.clone() })?;

@@ -171,6 +171,8 @@ pub fn replica_record(generation: u64) -> ReplicaRecord {
         terms: Vec::new(),
         configuration: Configuration::of_voters(&[member(1, 1), member(2, 2), member(3, 3)]),
         compared: Comparison::default(),
+        tenures: Vec::new(),
+        is_set_aside: false,
     }
 }
 

@@ -10,11 +10,11 @@ const MET_MIN: u64 = 100;
 /// Seeds that are run unless the environment asks for another number.
 const SEEDS: u64 = 400;
 
-fn number(variable: &str, default: u64) -> u64 {
+pub fn number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-fn run_caught(setup: Setup) -> Result<Outcome, String> {
+fn run_caught(setup: Setup, run: fn(Setup) -> Outcome) -> Result<Outcome, String> {
     let seed = setup.seed;
     let profile = setup.profile.name;
     let caught = catch_unwind(AssertUnwindSafe(|| run(setup)));
@@ -27,7 +27,11 @@ fn run_caught(setup: Setup) -> Result<Outcome, String> {
 }
 
 /// Runs some seeds on all cores: each world is one thread's own.
-fn run_all(seeds: impl Iterator<Item = u64>) -> (Counters, Vec<String>) {
+pub fn run_all(
+    seeds: impl Iterator<Item = u64>,
+    setup: fn(u64) -> Setup,
+    run: fn(Setup) -> Outcome,
+) -> (Counters, Vec<String>) {
     let seeds: Vec<u64> = seeds.collect();
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let mut counters = Counters::default();
@@ -36,7 +40,7 @@ fn run_all(seeds: impl Iterator<Item = u64>) -> (Counters, Vec<String>) {
         let shares: Vec<_> = (0..threads)
             .map(|thread| {
                 let share = seeds.iter().skip(thread).step_by(threads);
-                scope.spawn(move || share.map(|seed| run_caught(Setup::of_seed(*seed))).collect())
+                scope.spawn(move || share.map(|seed| run_caught(setup(*seed), run)).collect())
             })
             .collect();
         for share in shares {
@@ -57,7 +61,7 @@ fn run_all(seeds: impl Iterator<Item = u64>) -> (Counters, Vec<String>) {
 fn every_invariant_holds_in_every_weather() {
     let first = number("RINGKV_SIM_FIRST", 0);
     let count = number("RINGKV_SIM_SEEDS", SEEDS);
-    let (counters, failures) = run_all(first..first + count);
+    let (counters, failures) = run_all(first..first + count, Setup::of_seed, run);
     println!("{count} seeds met:\n{counters}");
     for failure in &failures {
         println!("{failure}");

@@ -114,6 +114,8 @@ impl Replica<'_> {
             terms: Vec::new(),
             configuration: Configuration::of_voters(&[member]),
             compared: Comparison::default(),
+            tenures: Vec::new(),
+            is_set_aside: false,
         };
         let (commit, state) = (applied.index, PartitionState::default());
         let progress = Progress { term, vote: replica, commit, applied, state, log_bytes: 0 };

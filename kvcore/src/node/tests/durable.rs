@@ -13,8 +13,9 @@ use super::{group, with_leader};
 use crate::cluster::{AccessToken, AccessTokenId, Scopes};
 use crate::event::{Effect, Event};
 use crate::group::{GroupSummary, Role};
-use crate::ids::Revision;
+use crate::ids::{Revision, Term};
 use crate::message::PeerMessage;
+use crate::outline::Outline;
 
 /// A follower that hears nothing but what a test tells it.
 struct Follower {
@@ -50,7 +51,14 @@ impl Follower {
         (message.from, message.to) = (leader.replica.get(), self.was.replica.get());
         (message.index, message.log_term) = (self.was.last.get(), self.was.last_term.get());
         message.term = message.term.max(self.was.term.get());
-        let messages = vec![PeerMessage::Raft { group: group(), message }];
+        let outline = Outline { term: Term(message.term), ..Outline::default() };
+        let outline = PeerMessage::Outline {
+            group: group(),
+            from: leader.replica,
+            to: self.was.replica,
+            outline,
+        };
+        let messages = vec![outline, PeerMessage::Raft { group: group(), message }];
         self.tell(Event::Peer { from: node_id(self.leader), messages })
     }
 

@@ -267,6 +267,7 @@ impl Trio {
 
     fn boot(&self, number: usize, store: MemoryStore) -> Node {
         let config = CoreConfig {
+            provenance: crate::identity::Provenance::default(),
             node: node_id(number),
             settings: self.settings.clone(),
             faults: Faults::NONE,
@@ -433,6 +434,9 @@ impl Trio {
                 mail.push_back((number, Event::DigestComputed { group, index, digest }));
             }
             Effect::Alarm(Alarm::ReplicasDiffer { .. }) | Effect::DifferenceOver { .. } => {}
+            effect @ (Effect::SetAside { .. } | Effect::RecoveryIgnored(_) | Effect::Fenced(_)) => {
+                panic!("{effect:?}")
+            }
             Effect::Alarm(alarm) => panic!("{alarm}"),
             Effect::MessageRefused { from, group, why } => self.refused.push((from, group, why)),
             Effect::DropSnapshot { .. }

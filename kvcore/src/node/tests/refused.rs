@@ -163,6 +163,7 @@ fn a_snapshot_whose_state_nobody_can_start_from_is_refused() {
         let (state, sound) = (trio.view(leader).clone(), here.configuration.clone());
         let mut snapshot = |configuration: Configuration, version: u64| {
             let manifest = SnapshotManifest {
+                tenures: Vec::new(),
                 id: SnapshotId(1),
                 source: node_id(leader),
                 configuration: configuration.clone(),

@@ -323,7 +323,12 @@ impl Service for Fake {
     ) -> BoxFuture<'_, Result<(), RequestError>> {
         Box::pin(async move {
             let view = self.view().ok_or(RequestError::NotInitialised)?;
-            self.views.publish(Arc::new(cluster::refounded(&view.state, node, &gone, 0)));
+            self.views.publish(Arc::new(cluster::refounded(
+                &view.state,
+                (node, Default::default()),
+                &gone,
+                0,
+            )));
             Ok(())
         })
     }

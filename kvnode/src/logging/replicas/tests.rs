@@ -40,6 +40,8 @@ fn replica(partition: u32, leader: Option<u128>, voters: &[u128]) -> GroupSummar
         state: PartitionState::default(),
         compared: Comparison::default(),
         difference: None,
+        is_set_aside: false,
+        is_disputed: false,
     }
 }
 

@@ -155,7 +155,7 @@ fn a_partition_can_go_on_from_a_copy_that_was_to_be_destroyed() {
 #[test]
 fn a_cluster_state_that_goes_on_from_one_node_is_newer_than_whatever_else_was_decided() {
     let mut log = Log::new(3);
-    let left = refounded(&log.state, id(3), &[id(1), id(2)].into(), 9_000);
+    let left = refounded(&log.state, (id(3), Default::default()), &[id(1), id(2)].into(), 9_000);
     left.check().unwrap();
     // The others go on by themselves for a while.
     let joined = log.plan(&[Change::Join(log.spec(11))]);

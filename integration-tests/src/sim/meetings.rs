@@ -1,0 +1,224 @@
+//! Processes meet before they talk, as the server's transport has them do, and stop when they are fenced.
+
+use std::collections::BTreeMap;
+
+use kvcore::identity::{
+    Decisions, Fence, Incarnation, Introduction, Lineage, Meeting, Party, Provenance, Verdict,
+    has_majority, judge,
+};
+use kvcore::storage::StoreError;
+use kvcore::{Event, Level};
+use placement::NodeId;
+
+use super::network::Parcel;
+use super::report::Violation;
+use super::world::{Happening, World};
+
+/// What a node keeps beside its store.
+#[derive(Clone, Debug, Default)]
+pub struct Notes {
+    /// Its starts.
+    pub lineage: Lineage,
+    /// Its operator's decisions.
+    pub decisions: Decisions,
+    /// The last incarnation of each peer that it admitted, and on which machine.
+    pub admitted: BTreeMap<NodeId, (Incarnation, usize)>,
+    /// Why it must not run.
+    pub fence: Option<Fence>,
+    /// Whether a leader found that it has forgotten entries.
+    pub is_outdated: bool,
+}
+
+impl Notes {
+    /// Records a start.
+    pub fn start(&mut self, random: u64) -> Provenance {
+        let admitted = self.admitted.iter().map(|(node, (it, _))| (*node, *it)).collect();
+        Provenance {
+            incarnation: self.lineage.start(random),
+            admitted,
+            decisions: self.decisions.clone(),
+        }
+    }
+}
+
+impl World {
+    /// The machine on which one node looks for another.
+    pub(super) fn address_of(&self, from: usize, node: NodeId) -> Option<usize> {
+        let admitted = self.nodes[from].disk.notes.admitted.get(&node).map(|(_, machine)| *machine);
+        admitted.filter(|machine| self.nodes[*machine].id == node).or_else(|| self.number_of(node))
+    }
+
+    /// Whether two machines run, and can reach each other.
+    pub(super) fn are_connected(&self, one: usize, other: usize) -> bool {
+        self.nodes[one].is_running()
+            && self.nodes[other].is_running()
+            && !self.network.is_cut(one, other, self.now)
+            && !self.network.is_cut(other, one, self.now)
+    }
+
+    /// Hands an event to a core, after all that has come while its process is paused.
+    pub(super) fn tell_in_order(&mut self, number: usize, event: Event<u64>) {
+        let node = &mut self.nodes[number];
+        let incarnation = node.incarnation;
+        match &mut node.backlog {
+            Some(backlog) => {
+                backlog.push_back(Happening::Tell { node: number, incarnation, event })
+            }
+            None => self.tell(number, event),
+        }
+    }
+
+    /// Whether a message has come over a connection that is open.
+    pub(super) fn is_admitted(&mut self, parcel: &Parcel) -> Result<bool, Violation> {
+        let (from, to) = (parcel.from, parcel.to);
+        if self.incarnation_of(from) != Some(parcel.incarnation) {
+            // Its sender has ended. What it had sent arrives until a successor is admitted.
+            let admitted = self.nodes[to].disk.notes.admitted.get(&self.nodes[from].id);
+            let is_superseded = admitted.is_some_and(|(it, _)| *it != parcel.incarnation);
+            return Ok(!is_superseded
+                && (self.histories.is_none() || self.has_met(to, from, parcel.incarnation)));
+        }
+        // A meeting needs both directions. Elsewhere it is free, so that one-way cuts still let messages through.
+        if self.histories.is_some()
+            && !self.has_met(to, from, parcel.incarnation)
+            && !self.are_connected(from, to)
+        {
+            return Ok(false);
+        }
+        self.meet(from, to)
+    }
+
+    fn incarnation_of(&self, number: usize) -> Option<Incarnation> {
+        self.nodes[number].process.as_ref().map(|process| process.incarnation)
+    }
+
+    fn has_met(&self, here: usize, there: usize, incarnation: Incarnation) -> bool {
+        let process = self.nodes[here].process.as_ref();
+        process.is_some_and(|it| it.met.get(&self.nodes[there].id) == Some(&incarnation))
+    }
+
+    /// Whether each of two processes has admitted the other.
+    pub(super) fn have_met(&self, one: usize, other: usize) -> bool {
+        let has_met = |here, there| {
+            self.incarnation_of(there).is_some_and(|it| self.has_met(here, there, it))
+        };
+        has_met(one, other) && has_met(other, one)
+    }
+
+    /// One process dials another, unless they have met. Returns whether they may talk.
+    pub(super) fn meet(&mut self, dialler: usize, acceptor: usize) -> Result<bool, Violation> {
+        let level = |number| self.view_of(number).map_or(Level::FIRST, |view| view.level);
+        if self.have_met(dialler, acceptor) || level(dialler).max(level(acceptor)) < Level::EIGHTH {
+            return Ok(true);
+        }
+        let (ours, theirs) =
+            (self.introduction(dialler, acceptor), self.introduction(acceptor, dialler));
+        let here = Party { introduction: &ours, verdict: self.verdict(dialler, acceptor, &ours) };
+        let there =
+            Party { introduction: &theirs, verdict: self.verdict(acceptor, dialler, &theirs) };
+        let meetings = [
+            (dialler, acceptor, Meeting::of(here, there, true)),
+            (acceptor, dialler, Meeting::of(there, here, false)),
+        ];
+        let mut is_admitted = true;
+        for (number, peer, meeting) in meetings {
+            is_admitted &= meeting == Meeting::Admit;
+            match meeting {
+                Meeting::Admit => self.admit(number, peer),
+                Meeting::Reject(_) => {}
+                Meeting::Stop(fence) => self.fence(number, fence)?,
+            }
+        }
+        Ok(is_admitted)
+    }
+
+    fn introduction(&self, here: usize, peer: usize) -> Introduction {
+        let (node, view) = (&self.nodes[here], self.view_of(here));
+        let incarnation = self.incarnation_of(here).unwrap_or_default();
+        let is_connected = |id| {
+            self.address_of(here, id)
+                .is_some_and(|it| self.have_met(here, it) && self.are_connected(here, it))
+        };
+        let admitted = node.disk.notes.admitted.get(&self.nodes[peer].id).map(|(it, _)| *it);
+        Introduction {
+            incarnation,
+            admitted: if self.nodes[peer].id == node.id { Some(incarnation) } else { admitted },
+            has_majority: view
+                .as_ref()
+                .is_some_and(|view| has_majority(view, node.id, is_connected)),
+            recoveries: view.map(|view| view.refoundings()).unwrap_or_default(),
+            decisions: node.disk.notes.decisions.clone(),
+        }
+    }
+
+    fn verdict(&self, here: usize, peer: usize, ours: &Introduction) -> Verdict {
+        let includes =
+            ours.admitted.is_some_and(|it| self.nodes[peer].disk.notes.lineage.includes(it));
+        let answers = |machine| {
+            self.incarnation_of(machine) == ours.admitted && self.are_connected(here, machine)
+        };
+        let predecessor = self.nodes[here].disk.notes.admitted.get(&self.nodes[peer].id);
+        let is_twin = self.nodes[peer].id == self.nodes[here].id
+            || predecessor.is_some_and(|(_, it)| answers(*it));
+        match judge(ours.admitted, self.incarnation_of(peer).unwrap_or_default(), includes) {
+            Verdict::New if is_twin => Verdict::Twin,
+            verdict => verdict,
+        }
+    }
+
+    fn admit(&mut self, here: usize, peer: usize) {
+        let (node, incarnation) =
+            (self.nodes[peer].id, self.incarnation_of(peer).unwrap_or_default());
+        let before = self.nodes[here].disk.notes.admitted.insert(node, (incarnation, peer));
+        if let Some(process) = &mut self.nodes[here].process {
+            process.met.insert(node, incarnation);
+        }
+        if before.is_none_or(|(before, _)| before != incarnation) {
+            self.counters.successors_admitted += u64::from(before.is_some());
+            self.tell_in_order(here, Event::PeerAdmitted { node, incarnation });
+        }
+    }
+
+    /// Stops a node until an operator decides. Unless disks are copied, only a lost node that returns is ever fenced.
+    pub(super) fn fence(&mut self, number: usize, fence: Fence) -> Result<(), Violation> {
+        if self.histories.is_none() && !matches!(fence, Fence::Barred { .. }) {
+            return Err(Violation::new(
+                "histories",
+                format!("n{number} is fenced: {fence:?}; {}", self.picture()),
+            ));
+        }
+        if self.nodes[number].process.is_none() {
+            return Ok(());
+        }
+        match fence {
+            Fence::Rejected { .. } => self.counters.copies_rejected += 1,
+            Fence::LeftOut { .. } => self.counters.nodes_left_out += 1,
+            Fence::Rival { .. } => self.counters.rivals_stopped += 1,
+            Fence::Barred { .. } => {}
+        }
+        let shares = |peer: &usize| {
+            let recoveries = self.view_of(*peer).map(|view| view.refoundings()).unwrap_or_default();
+            self.have_met(number, *peer)
+                && self.are_connected(number, *peer)
+                && self.nodes[*peer].disk.notes.decisions.shares(&fence, &recoveries)
+        };
+        let told: Vec<usize> = (0..self.nodes.len()).filter(shares).collect();
+        self.nodes[number].disk.notes.fence = Some(fence.clone());
+        self.kill(number, 0);
+        told.into_iter().try_for_each(|peer| self.fence(peer, fence.clone()))
+    }
+
+    /// A core has failed. Only a disk that went back may have forgotten entries; its node then stops for good.
+    pub(super) fn store_failed(
+        &mut self,
+        number: usize,
+        error: &StoreError,
+    ) -> Result<(), Violation> {
+        if self.histories.is_none() || error.what != StoreError::FORGOTTEN {
+            return Err(Violation::new("store", error.to_string()));
+        }
+        self.nodes[number].disk.notes.is_outdated = true;
+        self.kill(number, 0);
+        Ok(())
+    }
+}

@@ -1,0 +1,233 @@
+//! Disks are cloned, and clusters are restored from snapshots: one process is the node, and one history is served.
+
+use std::ffi::OsStr;
+use std::process::{Command, Output};
+use std::time::Duration;
+
+use anyhow::ensure;
+use integration_tests::cluster::{Cluster, Node, READY_DEADLINE, find_program};
+use integration_tests::plans::{kvctl_ok, kvctl_through, wait_check};
+use integration_tests::wait::{hold, wait_for};
+use integration_tests::wire::{Exchange, Request, Wire};
+
+use crate::histories::{KEYS, count, fill, start};
+
+pub const EXIT_FENCED: i32 = 21;
+const EXIT_OLD_COPY: i32 = 74;
+const EXIT_DAMAGED: i32 = 15;
+
+/// Runs a command of `kvnode` on the data directories of nodes.
+pub fn offline(arguments: &[&str], nodes: &[&Node]) -> anyhow::Result<Output> {
+    let directories = nodes.iter().map(|node| OsStr::new(&node.data_dir));
+    Ok(Command::new(find_program("kvnode", "KVNODE")?)
+        .args(arguments)
+        .args(directories)
+        .output()?)
+}
+
+pub fn unfence(node: &Node) -> anyhow::Result<()> {
+    let asked = offline(&["unfence"], &[node])?;
+    ensure!(asked.status.code() == Some(2), "without --yes: {asked:?}");
+    let done = offline(&["unfence", "--yes"], &[node])?;
+    ensure!(done.status.success(), "{done:?}");
+    Ok(())
+}
+
+/// Waits until a node has exited with this code and reason.
+pub async fn check_fenced(node: &Node, code: i32, reason: &str) -> anyhow::Result<()> {
+    let (status, log) = (node.ended(READY_DEADLINE).await?, node.log());
+    let last = log.lines().last().unwrap_or_default();
+    ensure!(
+        status.code() == Some(code) && last.contains(reason),
+        "{} ended with {status}: {last}",
+        node.name
+    );
+    Ok(())
+}
+
+/// Waits until a node's status shows an alarm with this code and text.
+pub async fn wait_alarm(
+    cluster: &Cluster,
+    node: usize,
+    code: &str,
+    text: &str,
+) -> anyhow::Result<()> {
+    wait_for(code, READY_DEADLINE, async || {
+        let alarms = cluster.status(node).await.map_err(|error| format!("{error:#}"))?.alarms;
+        let is_raised =
+            alarms.iter().any(|alarm| alarm.code == code && alarm.detail.contains(text));
+        is_raised.then_some(()).ok_or(format!("{alarms:?}"))
+    })
+    .await
+}
+
+/// Waits until all keys have this value through these nodes.
+pub async fn wait_values(nodes: &[&Node], value: &str) -> anyhow::Result<()> {
+    wait_for(value, READY_DEADLINE, async || {
+        let output =
+            kvctl_through(nodes, &["scan", "--values", "k"]).await.map_err(|it| it.to_string())?;
+        let found =
+            String::from_utf8_lossy(&output.stdout).matches(&format!("\t{value}\n")).count();
+        (found == KEYS).then_some(()).ok_or(format!("{found} keys: {output:?}"))
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_staging_copy_is_rejected_until_it_has_a_cluster_id_of_its_own() -> anyhow::Result<()> {
+    let mut cluster = start(3, 8).await?;
+    fill(&cluster, "v").await?;
+    let staging =
+        [cluster.add_clone(0, "n1")?, cluster.add_clone(1, "n2")?, cluster.add_clone(2, "n3")?];
+    let seeds = staging.map(|it| cluster.node(it).peer_address());
+    for clone in staging {
+        cluster.set_seeds(clone, &seeds);
+        cluster.node(clone).start()?;
+    }
+    let clones = staging.map(|it| cluster.node(it));
+    for clone in clones {
+        check_fenced(clone, EXIT_FENCED, "new-cluster-id").await?;
+    }
+    wait_alarm(&cluster, 0, "duplicate-node", "a copy of a running node").await?;
+    // The rejection is on record, so it holds when the original is away.
+    cluster.node(0).kill()?;
+    clones[0].start()?;
+    check_fenced(clones[0], EXIT_FENCED, "fenced").await?;
+    cluster.restart(0).await?;
+
+    let running = offline(&["new-cluster-id"], &[clones[0], cluster.node(1)])?;
+    ensure!(running.status.code() == Some(12), "{running:?}");
+    let first = offline(&["new-cluster-id"], &clones[..2])?;
+    let said = String::from_utf8_lossy(&first.stdout).into_owned();
+    let id = said.split_whitespace().nth(1).unwrap_or_default();
+    ensure!(
+        first.status.success()
+            && offline(&["new-cluster-id", "--id", id], &clones)?.status.success(),
+        "{first:?}"
+    );
+    clones.iter().try_for_each(|clone| clone.start())?;
+    wait_values(&clones, "v").await?;
+    let deleted = kvctl_through(&clones, &["del", "--prefix", "k", "--yes"]).await?;
+    ensure!(deleted.status.success(), "{deleted:?}");
+    wait_for("staging to be healthy", READY_DEADLINE, async || {
+        let output = kvctl_through(&clones, &["check"]).await.map_err(|it| it.to_string())?;
+        output.status.success().then_some(()).ok_or(format!("{output:?}"))
+    })
+    .await?;
+    clones.iter().try_for_each(|clone| clone.kill())?;
+    ensure!(count(&cluster, "v").await? == KEYS);
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn of_two_copies_of_a_stopped_node_the_first_is_the_node_until_an_operator_decides()
+-> anyhow::Result<()> {
+    let mut cluster = start(3, 4).await?;
+    cluster.node(2).terminate(READY_DEADLINE).await?;
+    let clone = cluster.add_clone(2, "n4")?;
+    cluster.restart(clone).await?;
+    wait_alarm(&cluster, 0, "node-renamed", "n4 has started from the data directory of n3").await?;
+    fill(&cluster, "v").await?;
+    for code in [EXIT_OLD_COPY, EXIT_DAMAGED] {
+        cluster.node(2).start()?;
+        check_fenced(cluster.node(2), code, "kvnode unfence").await?;
+    }
+    wait_alarm(&cluster, 0, "duplicate-node", &cluster.node(2).peer_address()).await?;
+    ensure!(count(&cluster, "v").await? == KEYS);
+
+    // The leaders must forget what the clone has acknowledged, or n3 would be told that it has lost writes.
+    [0, 1, clone].iter().try_for_each(|it| cluster.node(*it).kill())?;
+    unfence(cluster.node(2))?;
+    (0..3).try_for_each(|it| cluster.node(it).start())?;
+    wait_check(&cluster, READY_DEADLINE).await?;
+    cluster.node(clone).start()?;
+    check_fenced(cluster.node(clone), EXIT_OLD_COPY, "old copy").await?;
+    ensure!(count(&cluster, "v").await? == KEYS);
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_succeeds_a_process_whose_sockets_are_open_but_silent() -> anyhow::Result<()> {
+    let mut cluster = start(3, 4).await?;
+    fill(&cluster, "old").await?;
+    // Nothing is written after the snapshot: the comparison is the last entry, and waits for every replica.
+    kvctl_ok(&cluster, &["scrub"]).await?;
+    hold(Duration::from_secs(1)).await;
+    let clone = cluster.add_clone(2, "n3")?;
+    cluster.node(2).pause()?;
+    cluster.restart(clone).await?;
+    cluster.node(2).resume()?;
+    check_fenced(cluster.node(2), EXIT_OLD_COPY, "has taken its place").await?;
+    wait_check(&cluster, READY_DEADLINE).await?;
+    wait_values(&[cluster.node(clone)], "old").await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn crash_loops_moves_and_absences_reject_no_node() -> anyhow::Result<()> {
+    let mut cluster = start(3, 4).await?;
+    fill(&cluster, "v").await?;
+    cluster.node(0).kill()?;
+    for round in 0..12 {
+        cluster.node(2).kill()?;
+        cluster.node(2).start()?;
+        // Kills fall before, into and after the first meetings.
+        hold(Duration::from_millis(round * round * 3)).await;
+    }
+    cluster.node(2).kill()?;
+    let _unused = cluster.change_peer_port(2)?;
+    cluster.node(2).start()?;
+    cluster.node(0).start()?;
+    wait_check(&cluster, READY_DEADLINE).await?;
+    let alarms = cluster.status(0).await?.alarms;
+    ensure!(alarms.is_empty() && count(&cluster, "v").await? == KEYS, "{alarms:?}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_from_a_later_snapshot_serves_nothing_of_the_lost_writes() -> anyhow::Result<()> {
+    let (cluster, snapshots) = (start(3, 4).await?, tempfile::tempdir()?);
+    let snapshot = |node: usize| snapshots.path().join(node.to_string());
+    fill(&cluster, "old").await?;
+    kvctl_ok(&cluster, &["scrub"]).await?;
+    (0..2).try_for_each(|it| cluster.node(it).snapshot(&snapshot(it)))?;
+    fill(&cluster, "lost").await?;
+    kvctl_ok(&cluster, &["scrub"]).await?;
+    cluster.node(2).snapshot(&snapshot(2))?;
+    for (index, node) in cluster.nodes().iter().enumerate() {
+        node.kill()?;
+        node.wipe()?;
+        std::fs::rename(snapshot(index), &node.data_dir)?;
+    }
+    (0..2).try_for_each(|it| cluster.node(it).start())?;
+    wait_values(&[cluster.node(0)], "old").await?;
+    cluster.node(2).start()?;
+    wait_alarm(&cluster, 0, "history-differs", "partitions 0, 1, 2, 3").await?;
+    fill(&cluster, "new").await?;
+
+    // Concurrent reads are what a follower serves itself.
+    let read = async |number: usize| {
+        let (mut wire, request) = (
+            Wire::new(cluster.node(2).client_address()),
+            Request::get(&format!("/v1/kv/k{number}")),
+        );
+        matches!(wire.exchange(&request, READY_DEADLINE).await, Exchange::Answered(reply) if reply.body == b"new")
+    };
+    ensure!(
+        futures_util::future::join_all((0..KEYS).map(read)).await.into_iter().all(|is_new| is_new)
+    );
+    let checked = kvctl_through(&[cluster.node(0)], &["check"]).await?;
+    ensure!(checked.status.code() == Some(1), "{checked:?}");
+
+    cluster.node(2).kill()?;
+    let saved = crate::offline_backup::backup(&[cluster.node(2).data_dir.clone()], &[])?;
+    let restored = crate::offline_backup::restored(&saved).await?;
+    ensure!(count(&restored, "lost").await? == KEYS);
+    cluster.node(2).start()?;
+    wait_alarm(&cluster, 0, "history-differs", "kvctl scrub --repair n3").await?;
+    kvctl_ok(&cluster, &["scrub", "--repair", "n3", "--yes"]).await?;
+    wait_check(&cluster, READY_DEADLINE).await?;
+    cluster.node(0).kill()?;
+    wait_values(&[cluster.node(2)], "new").await?;
+    cluster.finish().and(restored.finish())
+}

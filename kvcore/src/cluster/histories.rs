@@ -1,0 +1,116 @@
+//! How two histories of one cluster relate, and what a recovery leaves out.
+//!
+//! A history is named by its recoveries of group 0. Everything else is decided by group 0's log, which cannot fork.
+
+use std::fmt;
+
+use placement::{NodeId, PartitionId};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::recovery::{Recovery, era};
+use super::state::ClusterState;
+use super::survivors::Remnant;
+use crate::codec;
+use crate::ids::Revision;
+
+/// Identifies a recovery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct RecoveryId(pub u64);
+
+impl fmt::Display for RecoveryId {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{:016x}", self.0)
+    }
+}
+
+/// A recovery, as peers and operators are told of it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryName {
+    /// Its ID.
+    pub id: RecoveryId,
+    /// When it was made, in unix milliseconds.
+    pub at_ms: u64,
+    /// The node that group 0 continued from; none if group 0 had a majority.
+    pub survivor: Option<NodeId>,
+}
+
+/// The first recoveries in which two histories differ. A history that ends there has none.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parting {
+    /// In this node's history.
+    pub ours: Option<RecoveryName>,
+    /// In the other history.
+    pub theirs: Option<RecoveryName>,
+}
+
+impl Parting {
+    /// Where two histories part; none if they are the same.
+    #[must_use]
+    pub fn of(ours: &[RecoveryName], theirs: &[RecoveryName]) -> Option<Self> {
+        let shared = ours.iter().zip(theirs).take_while(|(one, other)| one.id == other.id).count();
+        let (ours, theirs) = (ours.get(shared).cloned(), theirs.get(shared).cloned());
+        (ours.is_some() || theirs.is_some()).then_some(Self { ours, theirs })
+    }
+
+    /// Whether neither history continues the other.
+    #[must_use]
+    pub fn is_rivalry(&self) -> bool {
+        self.ours.is_some() && self.theirs.is_some()
+    }
+
+    pub(crate) fn ids(&self) -> impl Iterator<Item = RecoveryId> {
+        self.ours.iter().chain(&self.theirs).map(|recovery| recovery.id)
+    }
+}
+
+impl Recovery {
+    /// Its ID. Below feature level 8 that is a hash of the record, which names the survivor and the time.
+    #[must_use]
+    pub fn id(&self) -> RecoveryId {
+        let hash = || RecoveryId(xxh3_64(&codec::encode(self)));
+        self.origin.as_ref().map_or_else(hash, |origin| origin.id)
+    }
+
+    /// Its name.
+    #[must_use]
+    pub fn name(&self) -> RecoveryName {
+        RecoveryName { id: self.id(), at_ms: self.at_ms, survivor: self.group0 }
+    }
+
+    /// Whether a replica that has not heard of this recovery may hold writes that the recovery lacks.
+    #[must_use]
+    pub fn leaves_out(&self, partition: PartitionId, replica: &Remnant) -> bool {
+        let Some(origin) = self.origin.as_ref().filter(|_| replica.rank().is_some()) else {
+            return false;
+        };
+        if self.group0.is_some() {
+            return replica.replica >= origin.next_replica;
+        }
+        let end = origin.log_ends.get(&partition).copied().unwrap_or_default();
+        let is_ahead = (replica.last.term, replica.last.index) > (end.term, end.index);
+        self.supersedes(partition, replica.replica) && (is_ahead || replica.is_set_aside)
+    }
+}
+
+impl ClusterState {
+    /// The recoveries of group 0, oldest first.
+    #[must_use]
+    pub fn refoundings(&self) -> Vec<RecoveryName> {
+        self.recoveries.iter().filter(|it| it.group0.is_some()).map(Recovery::name).collect()
+    }
+
+    /// The recoveries in `next` that this state does not have.
+    pub(crate) fn recoveries_added_by<'a>(
+        &'a self,
+        next: &'a Self,
+    ) -> impl Iterator<Item = &'a Recovery> {
+        let shared = self.recoveries.iter().zip(&next.recoveries).take_while(|(a, b)| a == b);
+        next.recoveries.iter().skip(shared.count())
+    }
+
+    /// Whether a revision was issued since the same recovery of group 0 as this state.
+    pub(crate) fn is_same_era(&self, revision: Revision) -> bool {
+        era(revision) == era(self.revision)
+    }
+}

@@ -1,0 +1,68 @@
+use super::*;
+
+fn started(lineage: &Lineage, random: u64) -> (Lineage, Incarnation) {
+    let mut lineage = lineage.clone();
+    let incarnation = lineage.start(random);
+    (lineage, incarnation)
+}
+
+fn verdict(admitted: Incarnation, (lineage, offered): &(Lineage, Incarnation)) -> Verdict {
+    judge(Some(admitted), *offered, lineage.includes(admitted))
+}
+
+#[test]
+fn a_descendant_is_new_however_many_starts_later_and_anything_else_is_outdated() {
+    let first = started(&Lineage::default(), 1);
+    let (second, sibling) = (started(&first.0, 2), started(&first.0, 3));
+    let later = |from: &(Lineage, Incarnation)| {
+        (10..10_000).fold(from.clone(), |(mut lineage, _), random| {
+            let incarnation = lineage.start(random);
+            (lineage, incarnation)
+        })
+    };
+    assert_eq!(verdict(second.1, &second), Verdict::Known);
+    assert_eq!(verdict(second.1, &later(&second)), Verdict::New);
+    for other in [&first, &sibling, &later(&sibling)] {
+        assert_eq!(verdict(second.1, other), Verdict::Outdated);
+    }
+}
+
+#[test]
+fn a_declared_directory_outranks_its_rival_even_with_a_clock_that_is_behind() {
+    let mut rival = Lineage::default();
+    rival.declare(5_000, Incarnation::default());
+    let rival = started(&rival, 1);
+    let mut declared = Lineage::default();
+    declared.declare(10, rival.1);
+    let declared = started(&declared, 2);
+    assert_eq!(verdict(rival.1, &declared), Verdict::New);
+    assert_eq!(verdict(declared.1, &started(&rival.0, 3)), Verdict::Outdated);
+}
+
+#[test]
+fn where_two_sides_reject_each_other_the_weaker_one_stops() {
+    use Verdict::{Known, New, Outdated, Twin};
+    // What the dialler and the acceptor think of each other, whether each has a majority, and whether each stops.
+    for (verdicts, majorities, stops) in [
+        ((Known, New), (false, false), (false, false)),
+        ((Twin, Outdated), (false, true), (false, true)),
+        ((Outdated, Twin), (true, true), (true, false)),
+        ((Outdated, Known), (false, true), (false, true)),
+        ((Outdated, New), (false, false), (false, true)),
+        ((Outdated, New), (false, true), (true, false)),
+        ((Outdated, New), (true, true), (true, false)),
+        ((Outdated, Outdated), (true, false), (false, true)),
+        ((Outdated, Outdated), (true, true), (true, false)),
+    ] {
+        let introduction = |has_majority| Introduction { has_majority, ..Introduction::default() };
+        let (one, other) = (introduction(majorities.0), introduction(majorities.1));
+        let dialler = Party { introduction: &one, verdict: verdicts.0 };
+        let acceptor = Party { introduction: &other, verdict: verdicts.1 };
+        let is_stop = |meeting| matches!(meeting, Meeting::Stop(_));
+        let found = (
+            is_stop(Meeting::of(dialler, acceptor, true)),
+            is_stop(Meeting::of(acceptor, dialler, false)),
+        );
+        assert_eq!(found, stops, "{verdicts:?} {majorities:?}");
+    }
+}

@@ -1,0 +1,141 @@
+//! Tells whether two logs of a group belong to one history.
+//!
+//! Raft compares terms, and a cluster that is restored from disk snapshots uses terms again. So a leader marks the
+//! first entry of its term with the random ID of its incarnation. A process leads a term once, and only appends, so two
+//! logs with the same term and mark at an index are equal up to that index. The marks stand in for a running hash of
+//! the entries, and can be compared after the log is truncated.
+
+use bytes::Bytes;
+use raft::eraftpb::Entry;
+use serde::{Deserialize, Serialize};
+
+use crate::ids::{LogIndex, Term};
+
+/// Applied tenures that a replica remembers. An older position cannot be compared, and counts as behind.
+pub const TENURES_MAX: usize = 32;
+
+/// The entries of one leader in one term.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tenure {
+    /// The first of them that is known.
+    pub first: LogIndex,
+    /// The term.
+    pub term: Term,
+    /// The leader's mark; 0 if it is unknown.
+    pub mark: u64,
+}
+
+impl Tenure {
+    /// The tenure that begins with this entry.
+    pub(crate) fn begun_by(entry: &Entry) -> Self {
+        let mark = <[u8; 8]>::try_from(&entry.context[..]).map_or(0, u64::from_le_bytes);
+        Self { first: LogIndex(entry.index), term: Term(entry.term), mark }
+    }
+
+    /// What a leader puts into the context of its first entry.
+    pub(crate) fn context(mark: u64) -> Bytes {
+        Bytes::copy_from_slice(&mark.max(1).to_le_bytes())
+    }
+
+    fn differs_from(&self, other: &Self) -> bool {
+        self.term != other.term || (self.mark != other.mark && self.mark != 0 && other.mark != 0)
+    }
+}
+
+/// A log without its entries.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outline {
+    /// The replica's current term.
+    pub term: Term,
+    /// Its tenures, oldest first and without gaps.
+    pub tenures: Vec<Tenure>,
+    /// The last index that it knows to be committed.
+    pub commit: LogIndex,
+    /// The last index of its log.
+    pub last: LogIndex,
+}
+
+impl Outline {
+    /// Whether a leader with this outline has committed an entry of its own term, so that a majority has followed it.
+    #[must_use]
+    pub fn has_authority(&self) -> bool {
+        self.tenures.last().is_some_and(|last| last.term == self.term && last.first <= self.commit)
+    }
+
+    /// Whether this log and a leader's cannot both come from one run of Raft. Being behind is no contradiction, nor
+    /// are uncommitted entries that Raft would replace.
+    #[must_use]
+    pub fn contradicts(&self, leader: &Self) -> bool {
+        // The leader's last tenure has no end: its outline may be older than entries that it has sent since.
+        let differs_at = |index: LogIndex| {
+            self.at(index)
+                .zip(leader.at(index))
+                .is_some_and(|(ours, theirs)| ours.differs_from(theirs))
+        };
+        let repeats_term = |ours: &Tenure| {
+            leader
+                .tenures
+                .iter()
+                .any(|theirs| theirs.term == ours.term && theirs.differs_from(ours))
+        };
+        // A leader has all that was committed up to its term, and so had the leader of this log's last entry.
+        let is_later_leader = leader.term >= self.term;
+        let has_later_entries = self.tenures.last().is_some_and(|last| last.term > leader.term);
+        differs_at(self.commit.min(leader.commit))
+            || (is_later_leader && differs_at(self.commit))
+            || (has_later_entries && differs_at(leader.commit.min(self.last)))
+            || self.tenures.iter().any(repeats_term)
+    }
+
+    fn at(&self, index: LogIndex) -> Option<&Tenure> {
+        self.tenures.iter().rfind(|tenure| tenure.first <= index)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Tenures are `(first, term, mark)`; the replica's term is that of the last.
+    fn log(tenures: &[(u64, u64, u64)], commit: u64, last: u64) -> Outline {
+        let tenure =
+            |&(first, term, mark)| Tenure { first: LogIndex(first), term: Term(term), mark };
+        let tenures: Vec<Tenure> = tenures.iter().map(tenure).collect();
+        Outline {
+            term: tenures.last().unwrap().term,
+            tenures,
+            commit: LogIndex(commit),
+            last: LogIndex(last),
+        }
+    }
+
+    #[test]
+    fn what_one_run_of_raft_can_produce_is_no_contradiction() {
+        let leader = log(&[(2, 2, 7), (100, 4, 8)], 120, 125);
+        for (what, follower) in [
+            ("behind", log(&[(2, 2, 7)], 50, 60)),
+            ("with an uncommitted tail", log(&[(2, 2, 7)], 99, 110)),
+            ("with the tail of a failed leader", log(&[(2, 2, 7), (90, 3, 9)], 89, 95)),
+            ("ahead of an old outline", log(&[(2, 2, 7), (100, 4, 8)], 200, 200)),
+            ("after a later leader", log(&[(2, 2, 7), (100, 4, 8), (121, 5, 9)], 130, 130)),
+            ("without marks", log(&[(50, 2, 0), (100, 4, 0)], 110, 110)),
+            ("before the first known tenure", log(&[(1, 1, 0)], 1, 1)),
+        ] {
+            assert!(!follower.contradicts(&leader), "{what}");
+        }
+    }
+
+    #[test]
+    fn a_log_from_a_lost_future_contradicts_its_leader() {
+        let leader = log(&[(2, 2, 7), (100, 4, 8)], 105, 105);
+        for (what, follower) in [
+            ("committed more in the old term", log(&[(2, 2, 7)], 110, 110)),
+            ("same term, another leader", log(&[(2, 2, 7), (100, 4, 9)], 102, 102)),
+            ("same term, uncommitted", log(&[(2, 2, 7), (100, 4, 9)], 99, 102)),
+            ("later term, committed", log(&[(2, 2, 7), (103, 6, 9)], 104, 104)),
+            ("later term, uncommitted", log(&[(2, 2, 7), (100, 6, 9)], 99, 100)),
+        ] {
+            assert!(follower.contradicts(&leader), "{what}");
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! A node's start and end as far as its identity goes: a fenced directory does not start, and a fenced node stops.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use kvcore::Level;
+use kvcore::cluster::{ClusterState, Registration};
+use kvcore::identity::Fence;
+use storage::{Note, OpenError};
+
+use super::{Node, StartError};
+use crate::admission::{Admissions, Fenced};
+use crate::alarms::{Alarms, Notice};
+use crate::core_handle::CoreHandle;
+use crate::transport::PeerRequest;
+
+/// Time to tell the other nodes why this one stops.
+const FAREWELL_TIMEOUT: Duration = Duration::from_secs(2);
+
+fn unreadable(directory: &Path) -> impl FnOnce(std::io::Error) -> StartError {
+    let path = directory.to_owned();
+    |source| OpenError::Io { what: "reading data directory", path, source }.into()
+}
+
+/// Rejects a fenced data directory, before anything in it is changed.
+pub(super) fn check(directory: &Path) -> Result<(), StartError> {
+    match Fenced::read(directory).map_err(unreadable(directory))? {
+        Some(fenced) => Err(StartError::Fenced(Box::new(fenced), directory.to_owned())),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn admissions(
+    directory: &Path,
+    core: &CoreHandle,
+    alarms: &Alarms,
+) -> Result<Admissions, StartError> {
+    Admissions::open(directory, Box::new(core.clone()), alarms.clone())
+        .map_err(unreadable(directory))
+}
+
+/// Records the start of a member, and raises the alarm if it has a new name.
+pub(super) async fn announce_start(
+    admissions: &Admissions,
+    view: Option<&ClusterState>,
+    registration: &Registration,
+    alarms: &Alarms,
+) {
+    let Some(view) = view else { return };
+    if view.level >= Level::EIGHTH {
+        // Each connection tries again, and reports the error.
+        let _ = admissions.make_durable().await;
+    }
+    let before = view.nodes.get(&registration.id).map(|node| &node.registration.name);
+    if let Some(before) = before.filter(|before| **before != registration.name) {
+        let name = &registration.name;
+        let detail = format!(
+            "{name} has started from the data directory of {before}, and takes its place. If {name} is a clone that was \
+             meant to be a new node, keep it running: {before} is rejected from now on. A new node needs an empty data \
+             directory"
+        );
+        alarms.notice(Notice::Renamed, detail);
+    }
+}
+
+impl Node {
+    /// Waits until the node is fenced. It serves nothing then.
+    pub async fn fenced(&self) -> Fenced {
+        self.local.admissions().fenced().await
+    }
+
+    /// Records the fence, so that the directory does not start again, and tells the nodes that it concerns.
+    pub async fn record_fence(&self, fenced: &Fenced) {
+        self.router.close();
+        if let Err(error) = Note::Fenced.write(self.database.path(), fenced) {
+            tracing::error!(%error, "cannot mark the data directory as fenced");
+        }
+        if !matches!(fenced.fence, Fence::Rival { .. } | Fence::LeftOut { .. }) {
+            return;
+        }
+        let (view, own) = (self.local.view().load(), self.local.registration());
+        let nodes = view.iter().flat_map(|view| view.state.nodes.values());
+        let addresses =
+            nodes.map(|node| &node.registration.peer_address).chain(self.seeds.addresses());
+        let addresses: BTreeSet<&String> =
+            addresses.filter(|it| **it != own.peer_address).collect();
+        let sender = format!("{} at {}", own.name, own.peer_address);
+        let request = PeerRequest::Fenced { fence: fenced.fence.clone(), sender };
+        let deadline = Instant::now() + FAREWELL_TIMEOUT;
+        join_all(
+            addresses.into_iter().map(|it| self.peers.call_address(it, request.clone(), deadline)),
+        )
+        .await;
+    }
+}

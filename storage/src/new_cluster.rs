@@ -1,0 +1,75 @@
+//! Makes a copied data directory part of another cluster.
+
+use kvcore::cluster::{ClusterCommand, ClusterState, Registration};
+use kvcore::storage::Boot;
+use kvcore::{ClusterId, GroupId, LogIndex, codec};
+use raft::eraftpb::EntryType;
+
+use super::codec as stored;
+use super::database::Database;
+use super::error::StorageError;
+use super::identity::Identity;
+use super::keys::{self, Family};
+use super::options;
+
+impl Database {
+    /// Replaces the cluster ID and passes every stored registration through `forget`, in one durable batch. `boot` is
+    /// what this store was opened with.
+    ///
+    /// `forget` is applied to group 0's log as well as to its state. It must keep different registrations different,
+    /// so that replicas at different positions in the log still arrive at one state.
+    ///
+    /// # Errors
+    /// [`StorageError`]; nothing has changed then.
+    pub fn change_cluster(
+        &self,
+        boot: &Boot,
+        cluster: ClusterId,
+        forget: impl Fn(&mut Registration),
+    ) -> Result<(), StorageError> {
+        let (meta, log) = (self.family(Family::Meta), self.family(Family::Log));
+        let mut batch = rocksdb::WriteBatch::default();
+        let identity = Identity { cluster: Some(cluster), ..self.identity() };
+        batch.put_cf(meta, keys::IDENTITY, codec::encode(&identity));
+        let accepted = self.accepted_view()?;
+        for (key, state) in [
+            (keys::VIEW, &boot.view),
+            (keys::CLUSTER, &boot.cluster),
+            (keys::ACCEPTED_VIEW, &accepted),
+        ] {
+            let Some(state) = state else { continue };
+            let mut state = ClusterState { cluster, ..ClusterState::clone(state) };
+            state.nodes.values_mut().for_each(|node| forget(&mut node.registration));
+            batch.put_cf(meta, key, codec::encode(&state));
+        }
+        // The state above includes them.
+        let changes = keys::cluster_changes();
+        batch.delete_range_cf(meta, changes.from, changes.to);
+
+        let point = self.read_point();
+        let mut entries = point.scan(Family::Log, keys::log_of(GroupId::CLUSTER));
+        let mut bytes = Vec::new();
+        while let Some((key, value)) = entries.item() {
+            let index: LogIndex = super::boot::parse_index(key)?;
+            let mut entry = stored::decode_entry(GroupId::CLUSTER, index, value)?;
+            if entry.get_entry_type() == EntryType::EntryNormal && !entry.data.is_empty() {
+                let mut commands: Vec<ClusterCommand> = codec::decode(&entry.data)
+                    .map_err(|error| StorageError::value(Family::Log, key, error))?;
+                for command in &mut commands {
+                    if let ClusterCommand::Register(registration) = command {
+                        forget(registration);
+                    }
+                }
+                entry.data = codec::encode(&commands).into();
+                stored::encode_entry_into(&mut bytes, &entry);
+                batch.put_cf(log, key, &bytes);
+            }
+            entries.next();
+        }
+        entries.status().map_err(StorageError::engine("reading the log"))?;
+        let written = self.inner.db.write_opt(batch, &options::write_durably());
+        written.map_err(StorageError::engine("changing the cluster ID"))?;
+        self.sync_and_mark();
+        Ok(())
+    }
+}
