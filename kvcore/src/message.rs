@@ -243,6 +243,9 @@ pub struct NodeHeartbeat {
     /// How well the sender keeps up with writes.
     #[serde(with = "Since::<7>")]
     pub load: Load,
+    /// Whether the sender has a replica of group 0 that cannot vote.
+    #[serde(with = "Since::<8>")]
+    pub is_voteless: bool,
 }
 
 /// What a heartbeat says of clocks.

@@ -31,6 +31,8 @@ pub struct Findings {
     pub group0: Option<NodeId>,
     /// The newest copy of each partition without a majority; none if there is no copy.
     pub partitions: BTreeMap<PartitionId, Option<Survivor>>,
+    /// Replicas of those partitions that cannot vote, although their nodes answer.
+    pub voteless: BTreeSet<ReplicaId>,
 }
 
 /// A replica that is left.
@@ -89,7 +91,11 @@ fn findings(view: Arc<View>, reports: &Reports) -> Findings {
             None => group0 = newest_state(reports),
         }
     }
-    Findings { view, gone, group0, partitions }
+    let replicas = reports.values().flat_map(|report| &report.replicas);
+    let remnants =
+        replicas.filter(|it| partitions.contains_key(&it.partition)).map(|it| it.raft.remnant());
+    let voteless = remnants.filter(|it| !it.can_vote()).map(|it| it.replica).collect();
+    Findings { view, gone, group0, partitions, voteless }
 }
 
 /// Who has a connection to a node that does not answer here.
@@ -199,7 +205,13 @@ async fn continue_from(
     loop {
         let before = service.view().map_or(0, |view| view.state.recoveries.len());
         let (id, gone) = (RecoveryId(rand::random()), reviewed.gone.clone());
-        let recovery = RecoveryOrder { id, gone, partitions: wanted.clone(), at_ms: 0 };
+        let recovery = RecoveryOrder {
+            id,
+            gone,
+            partitions: wanted.clone(),
+            voteless: reviewed.voteless.clone(),
+            at_ms: 0,
+        };
         match order(service, recovery.command(reviewed.view.state.level), deadline).await {
             // Whoever leads group 0 has yet to notice which nodes live, and which do not.
             Err(OrderError::Cluster(

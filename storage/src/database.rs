@@ -152,7 +152,7 @@ impl Database {
             database.accepted_view().map_err(bad_value)?;
         }
         boot::collect_copies(&database, &mut boot).map_err(|source| OpenError::Io {
-            what: "clearing the copies in data directory",
+            what: "removing unused snapshots in data directory",
             path: path.to_owned(),
             source,
         })?;

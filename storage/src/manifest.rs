@@ -28,7 +28,7 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
         torn.set_len(offset)?;
         torn.sync_all()?;
         let file = file.display();
-        tracing::warn!(%file, offset, "the list of table files was torn, as by a power cut; its end is dropped");
+        tracing::warn!(%file, offset, "the manifest has a torn tail, as after a power failure; discarding the tail");
     }
     Ok(())
 }

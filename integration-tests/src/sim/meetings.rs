@@ -107,6 +107,9 @@ impl World {
 
     /// One process dials another, unless they have met. Returns whether they may talk.
     pub(super) fn meet(&mut self, dialler: usize, acceptor: usize) -> Result<bool, Violation> {
+        if self.nodes[dialler].id == self.nodes[acceptor].id {
+            return Ok(false);
+        }
         let level = |number| self.view_of(number).map_or(Level::FIRST, |view| view.level);
         if self.have_met(dialler, acceptor) || level(dialler).max(level(acceptor)) < Level::EIGHTH {
             return Ok(true);
@@ -142,7 +145,7 @@ impl World {
         let admitted = node.disk.notes.admitted.get(&self.nodes[peer].id).map(|(it, _)| *it);
         Introduction {
             incarnation,
-            admitted: if self.nodes[peer].id == node.id { Some(incarnation) } else { admitted },
+            admitted,
             has_majority: view
                 .as_ref()
                 .is_some_and(|view| has_majority(view, node.id, is_connected)),
@@ -158,8 +161,7 @@ impl World {
             self.incarnation_of(machine) == ours.admitted && self.are_connected(here, machine)
         };
         let predecessor = self.nodes[here].disk.notes.admitted.get(&self.nodes[peer].id);
-        let is_twin = self.nodes[peer].id == self.nodes[here].id
-            || predecessor.is_some_and(|(_, it)| answers(*it));
+        let is_twin = predecessor.is_some_and(|(_, it)| answers(*it));
         match judge(ours.admitted, self.incarnation_of(peer).unwrap_or_default(), includes) {
             Verdict::New if is_twin => Verdict::Twin,
             verdict => verdict,

@@ -136,6 +136,7 @@ impl World {
             id: RecoveryId(self.rng.draw()),
             gone,
             partitions,
+            voteless: BTreeSet::new(),
             at_ms: self.now / MILLIS,
         }
         .command(Level::NEWEST)

@@ -10,7 +10,7 @@ use integration_tests::plans::{kvctl_ok, kvctl_through, wait_check};
 use integration_tests::wait::{hold, wait_for};
 use integration_tests::wire::{Exchange, Request, Wire};
 
-use crate::histories::{KEYS, count, fill, start};
+use crate::histories::{KEYS, count, fill, recover_on, start};
 
 pub const EXIT_FENCED: i32 = 21;
 const EXIT_OLD_COPY: i32 = 74;
@@ -140,6 +140,7 @@ async fn of_two_copies_of_a_stopped_node_the_first_is_the_node_until_an_operator
     unfence(cluster.node(2))?;
     (0..3).try_for_each(|it| cluster.node(it).start())?;
     wait_check(&cluster, READY_DEADLINE).await?;
+    // It has n3 among its seeds, and must not stop it.
     cluster.node(clone).start()?;
     check_fenced(cluster.node(clone), EXIT_OLD_COPY, "old copy").await?;
     ensure!(count(&cluster, "v").await? == KEYS);
@@ -184,8 +185,8 @@ async fn crash_loops_moves_and_absences_reject_no_node() -> anyhow::Result<()> {
     cluster.finish()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_from_a_later_snapshot_serves_nothing_of_the_lost_writes() -> anyhow::Result<()> {
+/// A cluster in which n3 is restored from a later snapshot, with the value `lost`, and which has written `new` since.
+async fn restored_seconds_apart() -> anyhow::Result<Cluster> {
     let (cluster, snapshots) = (start(3, 4).await?, tempfile::tempdir()?);
     let snapshot = |node: usize| snapshots.path().join(node.to_string());
     fill(&cluster, "old").await?;
@@ -204,12 +205,17 @@ async fn a_node_from_a_later_snapshot_serves_nothing_of_the_lost_writes() -> any
     cluster.node(2).start()?;
     wait_alarm(&cluster, 0, "history-differs", "partitions 0, 1, 2, 3").await?;
     fill(&cluster, "new").await?;
+    Ok(cluster)
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_from_a_later_snapshot_serves_nothing_of_the_lost_writes() -> anyhow::Result<()> {
+    let cluster = restored_seconds_apart().await?;
     // Concurrent reads are what a follower serves itself.
     let read = async |number: usize| {
         let (mut wire, request) = (
             Wire::new(cluster.node(2).client_address()),
-            Request::get(&format!("/v1/kv/k{number}")),
+            Request::get(format!("/v1/kv/k{number}")),
         );
         matches!(wire.exchange(&request, READY_DEADLINE).await, Exchange::Answered(reply) if reply.body == b"new")
     };
@@ -230,4 +236,19 @@ async fn a_node_from_a_later_snapshot_serves_nothing_of_the_lost_writes() -> any
     cluster.node(0).kill()?;
     wait_values(&[cluster.node(2)], "new").await?;
     cluster.finish().and(restored.finish())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_that_are_set_aside_are_no_majority_and_outlive_a_recovery() -> anyhow::Result<()>
+{
+    let cluster = restored_seconds_apart().await?;
+    cluster.node(1).kill()?;
+    recover_on(&cluster, 0).await?;
+    check_fenced(cluster.node(2), EXIT_FENCED, "--discard").await?;
+    let kept = offline(&["unfence", "--yes"], &[cluster.node(2)])?;
+    ensure!(kept.status.code() == Some(2), "{kept:?}");
+    ensure!(offline(&["unfence", "--discard", "--yes"], &[cluster.node(2)])?.status.success());
+    cluster.restart(2).await?;
+    wait_values(&[cluster.node(2)], "new").await?;
+    cluster.finish()
 }

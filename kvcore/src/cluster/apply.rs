@@ -115,7 +115,7 @@ fn change_plans(
             Ok(ClusterOutcome::Done)
         }
         ClusterCommand::Recover { gone, survivors, at_ms } => {
-            recovery::recover(state, revision, &gone, &survivors, at_ms)
+            recovery::recover(state, revision, (&gone, &BTreeSet::new()), &survivors, at_ms)
         }
         ClusterCommand::RecoverPartitions(order) => {
             recovery::recover_in_order(state, revision, &order)

@@ -69,6 +69,8 @@ pub struct RecoveryOrder {
     pub gone: BTreeSet<NodeId>,
     /// What each partition continues from.
     pub partitions: Vec<(PartitionId, Continuation)>,
+    /// Replicas on live nodes that count toward no majority. See [`super::Remnant::can_vote`].
+    pub voteless: BTreeSet<ReplicaId>,
     /// Now, in unix milliseconds.
     pub at_ms: u64,
 }
@@ -171,7 +173,8 @@ pub(super) fn recover_in_order(
         survivors.push((partition, replica));
         origin.log_ends.insert(partition, end);
     }
-    let outcome = recover(state, revision, &order.gone, &survivors, order.at_ms)?;
+    let outcome =
+        recover(state, revision, (&order.gone, &order.voteless), &survivors, order.at_ms)?;
     state.recoveries.last_mut().expect("it was just recorded").origin = Some(origin);
     Ok(outcome)
 }
@@ -180,7 +183,7 @@ pub(super) fn recover_in_order(
 pub(super) fn recover(
     state: &mut ClusterState,
     revision: Revision,
-    gone: &BTreeSet<NodeId>,
+    (gone, voteless): (&BTreeSet<NodeId>, &BTreeSet<ReplicaId>),
     survivors: &[(PartitionId, ReplicaId)],
     at_ms: u64,
 ) -> Result<ClusterOutcome, ClusterRefusal> {
@@ -192,7 +195,16 @@ pub(super) fn recover(
     }
     let mut chosen = BTreeMap::new();
     for &(partition, replica) in survivors {
-        let voters = state.needed_by(partition).ok_or(ClusterRefusal::HasMajority { partition })?;
+        let lacks_votes = |voters: &Vec<Member>| {
+            let votes = voters
+                .iter()
+                .filter(|it| !state.is_down(it.node) && !voteless.contains(&it.replica));
+            !voteless.is_empty() && votes.count() <= voters.len() / 2
+        };
+        let voters = state
+            .needed_by(partition)
+            .or_else(|| Some(state.voters(partition)).filter(lacks_votes));
+        let voters = voters.ok_or(ClusterRefusal::HasMajority { partition })?;
         let may_return = |voter: &&Member| {
             state.is_down(voter.node) && !gone.contains(&voter.node) && !state.is_barred(voter.node)
         };

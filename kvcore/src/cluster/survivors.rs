@@ -23,6 +23,12 @@ pub struct Remnant {
 }
 
 impl Remnant {
+    /// Whether it takes part in elections: it was not set aside, and does not wait for its first snapshot.
+    #[must_use]
+    pub fn can_vote(&self) -> bool {
+        !self.is_set_aside && self.applied > LogIndex(0)
+    }
+
     /// Greater is more advanced: the later term, then the longer log. A replica that was set aside comes last. `None`
     /// for a replica that still waits for its first snapshot.
     #[must_use]

@@ -266,6 +266,11 @@ impl<R> Core<R> {
             room: if tells_more { self.rooms.here } else { DiskRoom::Enough },
             clock: ClockSample::default(),
             load: if view.level >= Level::SEVENTH { turn.flow.here() } else { Load::default() },
+            is_voteless: view.level >= Level::EIGHTH
+                && self
+                    .replicas
+                    .get(GroupId::CLUSTER)
+                    .is_some_and(|it| !it.summary().remnant().can_vote()),
         };
         self.peers.heard.insert(self.node, Heard { at: turn.now, heartbeat });
         for &to in view.nodes.keys().filter(|&&node| node != self.node) {

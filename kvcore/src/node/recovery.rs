@@ -90,7 +90,8 @@ impl<R> Core<R> {
     /// Whether so many of group 0's voters are up that it needs no recovery.
     fn has_group0_majority(&self, now: Time) -> bool {
         let Some(view) = &self.view else { return false };
-        let is_up = |node| node == self.node || self.is_fit(node, now);
+        let is_voteless = |node| self.last_heartbeat(node).is_some_and(|it| it.is_voteless);
+        let is_up = |node| (node == self.node || self.is_fit(node, now)) && !is_voteless(node);
         // Voters that the view names may not have their vote yet: who takes part knows better.
         let takes_part = |replica: &&Replica<R>| {
             view.has_place(GroupId::CLUSTER, replica.id())

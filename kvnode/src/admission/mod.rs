@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use kvcore::cluster::Registration;
+use kvcore::cluster::RecoveryName;
 use kvcore::identity::{
     Decisions, Fence, Incarnation, Introduction, Lineage, Provenance, has_majority,
 };
@@ -187,18 +187,14 @@ impl Admissions {
     /// What this node tells a peer, and what it has on record about that peer.
     pub(crate) fn introduction(
         &self,
-        own: &Registration,
+        here: NodeId,
         view: &ViewHandle,
         peer: NodeId,
     ) -> (Introduction, Option<Admitted>) {
-        let (peers, here, view) = (self.peers(), own.id, view.load());
+        let (peers, view) = (self.peers(), view.load());
         let view = view.as_deref();
         let is_connected = |node| peers.connections.get(&node).is_some_and(|it| !it.is_closed());
-        // A seed may lead to this very process, or to a copy of it.
-        let itself =
-            || Admitted { incarnation: self.0.incarnation, address: own.peer_address.clone() };
-        let admitted =
-            if peer == here { Some(itself()) } else { peers.admitted.get(&peer).cloned() };
+        let admitted = peers.admitted.get(&peer).cloned();
         let introduction = Introduction {
             incarnation: self.0.incarnation,
             admitted: admitted.as_ref().map(|it| it.incarnation),
@@ -302,6 +298,14 @@ impl Admissions {
         self.0.alarms.notice(notice, detail);
     }
 
+    /// Raises the alarm about another process with this node's own identity.
+    pub(crate) fn met_twin(&self, peer: &str) {
+        let detail = format!(
+            "{peer} has this node's identity: one of the two runs from a copied data directory"
+        );
+        self.0.alarms.notice(Notice::DuplicateNode, detail);
+    }
+
     /// A peer has stopped. This node stops too if it belongs to the same rival history.
     pub(crate) fn peer_fenced(&self, fence: Fence, peer: &str, view: &ViewHandle) {
         let Some(state) = view.load().map(|view| Arc::clone(&view.state)) else { return };
@@ -315,7 +319,7 @@ impl Admissions {
     }
 
     /// Raises the alarm about a recovery that this node does not follow.
-    pub(crate) fn ignored(&self, recovery: &kvcore::cluster::RecoveryName, view: &ViewHandle) {
+    pub(crate) fn ignored(&self, recovery: &RecoveryName, view: &ViewHandle) {
         let recovery = describe_recovery(recovery, view);
         let detail = format!(
             "{recovery} is ignored: it was made on a copy of a data directory, or an operator overruled it"

@@ -47,7 +47,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         let stuck = [(GroupId::CLUSTER, self.group0())].into_iter().chain(groups);
         let down = |group: &Group| {
             let voters = group.voters.iter().chain(&group.voters_outgoing);
-            voters.filter(|it| it.state == VoterState::Down).map(|it| it.node).collect()
+            voters.map(|it| it.node).filter(|node| !(self.is_live)(*node)).collect()
         };
         stuck.filter(|(_, it)| !it.has_majority()).map(|(id, it)| (id, down(&it))).collect()
     }
@@ -107,13 +107,17 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         let commit = followed().map(|(_, raft)| raft.commit).max().unwrap_or(0);
         let leaders = replicas.iter().filter(|(_, raft)| raft.part == Part::Leader);
         let first = leaders.max_by_key(|(_, raft)| raft.term).map_or(0, |(_, raft)| raft.first);
-        let is_behind = |raft: &RaftReport| {
-            raft.is_set_aside || raft.applied + BEHIND_ENTRIES < commit || raft.applied + 1 < first
-        };
+        let is_behind =
+            |raft: &RaftReport| raft.applied + BEHIND_ENTRIES < commit || raft.applied + 1 < first;
+        let has_leader = self.leader(replicas).is_some();
         let voter = |node: &NodeId| {
             let own = replicas.iter().find(|(holder, _)| holder == node);
             let state = match own {
                 _ if !(self.is_live)(*node) => VoterState::Down,
+                // An empty replica has no vote, but a leader that is there fills it.
+                Some((_, raft)) if raft.is_set_aside || (raft.applied == 0 && !has_leader) => {
+                    VoterState::Down
+                }
                 Some((_, raft)) if is_behind(raft) => VoterState::Behind,
                 None if self.reports.contains_key(node) => VoterState::Behind,
                 _ if group != GroupId::CLUSTER && self.is_full(*node) => VoterState::Full,
@@ -134,7 +138,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         Group {
             voters: voters(&newest.voters),
             voters_outgoing: voters(&newest.voters_outgoing),
-            has_leader: self.leader(replicas).is_some(),
+            has_leader,
         }
     }
 }

@@ -64,24 +64,30 @@ impl Wire {
             return Ok(admissions.pass(self.node));
         }
         admissions.make_durable().await.map_err(NotMet::NotDurable)?;
-        let (ours, admitted) = admissions.introduction(local.registration(), view, self.node);
+        let (ours, admitted) = admissions.introduction(local.id(), view, self.node);
         let sent = (ours.clone(), local.registration().peer_address.clone());
         let (theirs, address): (Introduction, String) = self.exchange(local, &sent).await?;
+        let peer = format!("{} at {address}", self.name);
+        if self.node == local.id() {
+            // A seed may lead to this very process, or to a copy. Only a common peer can tell which copy is the node.
+            if theirs.incarnation == ours.incarnation {
+                return Ok(admissions.pass(self.node));
+            }
+            admissions.met_twin(&peer);
+            return Err(NotMet::Rejected);
+        }
         let includes = theirs.admitted.is_some_and(|known| admissions.includes(known));
         let includes = self.exchange(local, &includes).await?;
         let mut verdict = judge(ours.admitted, theirs.incarnation, includes);
         if verdict == Verdict::New
             && let Some(predecessor) = &admitted
-            && (self.node == local.id()
-                || !admissions.is_silent(self.node)
-                    && Box::pin(answers(local, self.node, predecessor)).await)
+            && !admissions.is_silent(self.node)
+            && Box::pin(answers(local, self.node, predecessor)).await
         {
             verdict = Verdict::Twin;
         }
         let there = Party { introduction: &theirs, verdict: self.exchange(local, &verdict).await? };
-        let peer = format!("{} at {address}", self.name);
         match Meeting::of(Party { introduction: &ours, verdict }, there, dialled) {
-            Meeting::Admit if self.node == local.id() => return Ok(admissions.pass(self.node)),
             Meeting::Admit => {
                 let peer = Admitted { incarnation: theirs.incarnation, address };
                 let pass = admissions.admit(self.node, admitted, peer, view).await;

@@ -182,7 +182,10 @@ impl World {
             for &other in &running[..place] {
                 let are_rivals = Parting::of(&recoveries(one), &recoveries(other))
                     .is_some_and(|it| it.is_rivalry());
-                if are_rivals || self.nodes[one].id == self.nodes[other].id {
+                let id = self.nodes[one].id;
+                let has_peer = running.iter().any(|it| self.nodes[*it].id != id);
+                let are_twins = id == self.nodes[other].id;
+                if (are_twins && has_peer) || (!are_twins && are_rivals) {
                     return Err(Violation::new(
                         "I15",
                         format!("n{one} and n{other} both run: {}", self.picture()),
