@@ -56,6 +56,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         return Err("told to fail".into());
     }
     println!("nodes_per_machine={}", std::env::var("KVNODE_NODES_PER_MACHINE").unwrap_or_default());
+    // Held until the process ends, so that tests can connect to it.
+    let _redis = flag("--redis-addr").ok().map(std::net::TcpListener::bind).transpose()?;
     let data_dir = PathBuf::from(flag("--data-dir")?);
     let node = Arc::new(Node {
         name: flag("--name")?.parse()?,

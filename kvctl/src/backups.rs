@@ -61,7 +61,7 @@ pub async fn names(target: &Target) -> Result<Vec<String>, Failure> {
 /// What the backup with this name has, or why that cannot be told.
 pub async fn load(target: &Target, name: &str) -> Result<Result<Manifest, String>, Failure> {
     Ok(match target.read(&manifest_path(name)).await? {
-        None => Err("it has just been deleted".to_owned()),
+        None => Err("the manifest was deleted while it was being read".to_owned()),
         Some(bytes) => Manifest::decode(name, &bytes).map_err(|error| error.to_string()),
     })
 }
@@ -74,22 +74,23 @@ pub async fn one(target: &Target, name: Option<&str>) -> Result<(String, Manifes
     }
     let Some(newest) = found.pop() else {
         let message = match name {
-            Some(name) => format!("there is no backup {name} in {target}"),
-            None => format!("there is no backup in {target}"),
+            Some(name) => format!("backup {name} not found in {target}"),
+            None => format!("no backups found in {target}"),
         };
         let hint = format!("kvctl backup ls {target}");
         return Err(Failure::new(Exit::NotFound, message).with_hint(hint));
     };
     let manifest = load(target, &newest).await?.map_err(|reason| {
-        let message = format!("the manifest of {newest} cannot be used: {reason}");
+        let message = format!("invalid manifest for backup {newest}: {reason}");
         Failure::new(Exit::CheckFailed, message)
-            .with_hint("name an older backup; `kvctl backup ls` shows them")
+            .with_hint("specify an older backup; `kvctl backup ls` lists them")
     })?;
     if name.is_none() {
         // The time and the cluster stand before the checksum.
         let cluster_of = |name: &str| name.split('-').nth(1).map(str::to_owned);
         if found.iter().any(|other| cluster_of(other) != cluster_of(&newest)) {
-            let message = format!("{target} has backups of several clusters: name one");
+            let message =
+                format!("{target} contains backups of several clusters: specify a backup name");
             let hint = format!("kvctl backup ls {target}");
             return Err(Failure::usage(message).with_hint(hint));
         }

@@ -16,7 +16,7 @@ use crate::exit::{Exit, Failure};
 use crate::globals::{Form, Globals};
 use crate::output::Format;
 
-/// Command line client for ringkv clusters.
+/// Command-line client for ringkv clusters.
 #[derive(Debug, Parser)]
 #[command(name = "kvctl", version, about, propagate_version = true)]
 pub struct Cli {
@@ -35,43 +35,43 @@ pub enum Command {
     Dev(dev::Args),
     /// Initialise a new cluster.
     Init(init::Args),
-    /// Show the state of the cluster and the next step.
+    /// Show the cluster status and the recommended next step.
     Status(status::Args),
     /// List and inspect nodes.
     Node(node::Args),
-    /// Inspect the ring: which node holds which data.
+    /// Inspect the ring, which assigns partitions to nodes.
     Ring(ring::Args),
-    /// Run health checks; exits with 1 if one fails.
+    /// Run health checks; exit with code 1 if any check fails.
     Check,
     /// Stage adding spare nodes to the ring.
     Join(join::Args),
     /// Stage removing live nodes from the ring.
     Drain(drain::Args),
-    /// Stage removing a dead node; its data is restored from other copies.
+    /// Stage evicting a dead node; its replicas are rebuilt on other nodes.
     Remove(remove::Args),
-    /// Stage replacing a node with a spare one.
+    /// Stage replacing a node with a new node.
     Replace(replace::Args),
-    /// Stage changing a node's share of the data.
+    /// Stage changing a node's weight, which sets its share of the data.
     Reweight(reweight::Args),
     /// Review, apply or discard staged changes.
     Plan(plan::Args),
-    /// Follow and control applied plans.
+    /// Monitor and control applied plans.
     Migrate(migrate::Args),
-    /// Bring back partitions whose nodes are lost for good; the last resort.
+    /// Recover partitions that have permanently lost their majority (last resort).
     Recover(recover::Args),
-    /// Compare the copies of all data, or replace those that differ.
+    /// Compare the replicas of all partitions, or repair replicas that differ.
     Scrub(scrub::Args),
-    /// Compact the stores of nodes to free disk space.
+    /// Compact node storage to free disk space.
     Compact(compact::Args),
-    /// Show or change the settings of the cluster.
+    /// Show or change cluster settings.
     Settings(settings::Args),
-    /// Refuse writes for some time, or take them again.
+    /// Turn read-only mode on or off.
     ReadOnly(read_only::Args),
     /// Finish an upgrade to a new version.
     Upgrade(upgrade::Args),
-    /// Make and renew the certificates of a secure cluster.
+    /// Create and renew the TLS certificates of a secure cluster.
     Credentials(credentials::Args),
-    /// Make, list and revoke the tokens of clients.
+    /// Create, list and revoke access tokens.
     Token(token::Args),
     /// Read a key and print its value.
     Get(get::Args),
@@ -81,25 +81,25 @@ pub enum Command {
     Del(del::Args),
     /// List keys.
     Scan(scan::Args),
-    /// Show which keys are read and written most.
+    /// Show the most frequently read and written keys.
     Hot(hot::Args),
-    /// Limit how often clients use keys that begin alike.
+    /// Manage rate limits for key prefixes.
     Limit(limit::Args),
-    /// Print what happens to keys, until interrupted.
+    /// Stream changes to keys until interrupted.
     Watch(watch::Args),
-    /// Execute the operations in a file.
+    /// Run a batch of operations from a file.
     Batch(batch::Args),
-    /// Make, list, check and delete backups.
+    /// Create, list, verify and prune backups.
     Backup(backup::Args),
-    /// Fill an empty cluster from a backup.
+    /// Restore a backup into an empty cluster.
     Restore(restore::Args),
-    /// Copy a live cluster into another one, and switch to it.
+    /// Replicate a live cluster to another cluster, and optionally cut over.
     Mirror(mirror::Args),
-    /// Write keys with their values to a file.
+    /// Export keys and values to a JSON Lines file.
     Export(export::Args),
-    /// Write the keys in a file to the cluster.
+    /// Import keys and values from an export file.
     Import(import::Args),
-    /// Measure throughput and latency; leaves its keys in the cluster.
+    /// Measure throughput and latency; the benchmark keys remain in the cluster.
     Bench(bench::Args),
     /// Simulate data placement: balance, movement, hot keys.
     Simulate(simulate::Args),
@@ -114,7 +114,7 @@ impl Cli {
             (Form::Table | Form::Wide, _) | (Form::Csv, Command::Simulate(_)) => Format::Table,
             (Form::Json, _) => Format::Json,
             (Form::Csv, _) => {
-                return Err(Failure::usage("only `kvctl simulate` prints csv"));
+                return Err(Failure::usage("`-o csv` is supported only by `kvctl simulate`"));
             }
         };
         // These need no cluster, name theirs, or make what the others need.
@@ -225,6 +225,25 @@ mod tests {
     #[test]
     fn the_command_line_is_well_formed() {
         Cli::command().debug_assert();
+    }
+
+    #[test]
+    fn renamed_flags_keep_their_old_names() {
+        let renamed = [
+            ("backup create d --read-timeout 1s", "backup create d --patience 1s"),
+            ("restore d --read-timeout 1s", "restore d --patience 1s"),
+            ("mirror a b --read-timeout 1s", "mirror a b --patience 1s"),
+            ("init --initial-nodes a:1", "init --founders a:1"),
+            ("credentials renew --new-ca", "credentials renew --new-authority"),
+            ("credentials renew --retire-ca", "credentials renew --retire-authority"),
+        ];
+        let parsed = |line: &str| {
+            let arguments = std::iter::once("kvctl").chain(line.split(' '));
+            format!("{:?}", Cli::try_parse_from(arguments).expect(line))
+        };
+        for (new, old) in renamed {
+            assert_eq!(parsed(new), parsed(old));
+        }
     }
 
     #[test]

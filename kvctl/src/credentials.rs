@@ -57,11 +57,13 @@ impl FromStr for NodeSpec {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let form = || format!("`{text}` is not of the form NAME=HOST[:PORT][,HOST...]");
+        let form = || format!("invalid node `{text}`: expected NAME=HOST[:PORT][,HOST...]");
         let (name, hosts) = text.split_once('=').ok_or_else(form)?;
         let name = NodeName::parse(name).map_err(|error| error.to_string())?;
         if FILES.contains(&name.as_str()) {
-            return Err(format!("a file or folder of the credentials is called {name}"));
+            return Err(format!(
+                "invalid node name {name}: reserved for a file in the credentials directory"
+            ));
         }
         let mut hosts: Vec<String> = hosts.split(',').map(|host| host.trim().to_owned()).collect();
         let mut port = CLIENT_PORT;
@@ -125,20 +127,22 @@ impl Credentials {
     pub fn create(root: &Path, nodes: &[NodeSpec]) -> Result<Self, Failure> {
         if fs::read_dir(root).is_ok_and(|mut entries| entries.next().is_some()) {
             let message = format!("{} is not empty: nothing was changed", root.display());
-            return Err(Failure::new(Exit::Conflict, message)
-                .with_hint("`kvctl credentials add` adds a node, `renew` makes new certificates"));
+            return Err(Failure::new(Exit::Conflict, message).with_hint(
+                "use `kvctl credentials add` to add a node, or `kvctl credentials renew` to \
+                     renew certificates",
+            ));
         }
         let mut names: Vec<&NodeName> = nodes.iter().map(|node| &node.name).collect();
         names.sort();
         if names.windows(2).any(|pair| pair[0] == pair[1]) {
-            return Err(Failure::usage("two nodes have the same name"));
+            return Err(Failure::usage("duplicate node name: each --node needs a unique name"));
         }
         // What is half done must not look like the whole.
         let unfinished = root.with_extension("unfinished");
         let _ = fs::remove_dir_all(&unfinished);
         let made = Self::at(&unfinished).fill(nodes).and_then(|()| {
             let _ = fs::remove_dir(root);
-            fs::rename(&unfinished, root).map_err(|error| of_file("make", root, &error))
+            fs::rename(&unfinished, root).map_err(|error| of_file("create", root, &error))
         });
         if made.is_err() {
             // Nobody would look for secrets there.
@@ -164,9 +168,9 @@ impl Credentials {
     pub fn add(&self, node: NodeSpec) -> Result<(), Failure> {
         let mut nodes = self.nodes()?;
         if nodes.iter().any(|known| known.name == node.name) {
-            let message = format!("{} has credentials already", node.name);
+            let message = format!("{} already has credentials", node.name);
             return Err(Failure::new(Exit::Conflict, message)
-                .with_hint(format!("kvctl credentials renew {} makes new ones", node.name)));
+                .with_hint(format!("run `kvctl credentials renew {}` to renew them", node.name)));
         }
         self.issue(&node)?;
         nodes.push(node);
@@ -211,9 +215,9 @@ impl Credentials {
         let authorities = self.read(AUTHORITIES)?;
         let newest = first_certificate(&authorities);
         if newest == authorities {
-            let message = "only one authority is trusted: nothing was changed";
+            let message = "there is no old CA to retire: nothing was changed";
             return Err(Failure::new(Exit::Conflict, message)
-                .with_hint("kvctl credentials renew --new-authority makes another one"));
+                .with_hint("run `kvctl credentials renew --new-ca` to create a new CA"));
         }
         let authority = subject_and_issuer(&newest)?.0;
         let mut left = Vec::new();
@@ -225,11 +229,10 @@ impl Credentials {
         }
         if !left.is_empty() {
             let left = left.join(", ");
-            let message = format!(
-                "the certificates of {left} come from an earlier authority: nothing was changed"
-            );
+            let message =
+                format!("the certificates of {left} were issued by an old CA: nothing was changed");
             return Err(Failure::new(Exit::Conflict, message).with_hint(
-                "run `kvctl credentials renew` first, and copy the folders to the nodes",
+                "run `kvctl credentials renew` first, and copy each directory to its node",
             ));
         }
         self.write_authorities(&newest)
@@ -329,7 +332,10 @@ impl Credentials {
         folder.write(AUTHORITIES, self.read(AUTHORITIES)?.as_bytes(), false)?;
         if let Some(token) = self.admin_token()? {
             let token = Token::parse(token.trim()).ok_or_else(|| {
-                Failure::usage(format!("{}: it is no token", self.root.join(ADMIN_TOKEN).display()))
+                Failure::usage(format!(
+                    "invalid token in {}: expected `rk_<id>_<secret>`",
+                    self.root.join(ADMIN_TOKEN).display()
+                ))
             })?;
             folder.write(
                 ADMIN_FINGERPRINT,
@@ -356,9 +362,9 @@ impl Credentials {
         let certificate = first_certificate(&self.read(AUTHORITIES)?);
         if !is_key_of(&certificate, &authority)? {
             // So it is after a new authority was made by half.
-            let message = format!("{AUTHORITY_KEY} is not the key of the newest authority");
+            let message = format!("{AUTHORITY_KEY} does not match the newest CA certificate");
             return Err(Failure::new(Exit::Conflict, message)
-                .with_hint("kvctl credentials renew --new-authority makes another one"));
+                .with_hint("run `kvctl credentials renew --new-ca` to create a new CA"));
         }
         let issuer = Issuer::from_ca_cert_pem(&certificate, authority).map_err(|it| failed(&it))?;
         let key = new_key()?;
@@ -370,8 +376,10 @@ impl Credentials {
         let path = self.root.join(name);
         fs::read_to_string(&path).map_err(|error| {
             let hint = match name == AUTHORITY_KEY && self.exist() {
-                true => "put the authority's key there for as long as this command takes",
-                false => "`kvctl credentials init` makes credentials",
+                true => {
+                    "this command needs the CA key: put it there until the command has finished"
+                }
+                false => "run `kvctl credentials init` to create credentials",
             };
             of_file("read", &path, &error).with_hint(hint)
         })
@@ -390,7 +398,7 @@ impl Credentials {
 
 fn make_directory(path: &Path) -> Result<(), Failure> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.map_err(|error| of_file("make", path, &error))
+    made.map_err(|error| of_file("create", path, &error))
 }
 
 /// Of a kind that everybody knows. Others take a node many times longer with each new connection.
@@ -440,7 +448,7 @@ fn first_certificate(certificates: &str) -> String {
 
 /// The names of whom a certificate is for, and of whom it comes from, as they are encoded.
 fn subject_and_issuer(pem: &str) -> Result<(Vec<u8>, Vec<u8>), Failure> {
-    let unreadable = || Failure::usage("a certificate cannot be read");
+    let unreadable = || Failure::usage("cannot parse a certificate in the credentials directory");
     let (_, pem) = parse_x509_pem(pem.as_bytes()).map_err(|_malformed| unreadable())?;
     let certificate = pem.parse_x509().map_err(|_malformed| unreadable())?;
     let names = [certificate.subject(), certificate.issuer()];
@@ -449,14 +457,14 @@ fn subject_and_issuer(pem: &str) -> Result<(Vec<u8>, Vec<u8>), Failure> {
 }
 
 fn is_key_of(certificate: &str, key: &KeyPair) -> Result<bool, Failure> {
-    let unreadable = || Failure::usage("a certificate cannot be read");
+    let unreadable = || Failure::usage("cannot parse the CA certificate in ca.crt");
     let (_, pem) = parse_x509_pem(certificate.as_bytes()).map_err(|_malformed| unreadable())?;
     let certificate = pem.parse_x509().map_err(|_malformed| unreadable())?;
     Ok(certificate.public_key().subject_public_key.data.as_ref() == key.public_key_raw())
 }
 
 fn failed(error: &dyn std::fmt::Display) -> Failure {
-    Failure::new(Exit::CheckFailed, format!("cannot make a certificate: {error}"))
+    Failure::new(Exit::CheckFailed, format!("cannot create a certificate: {error}"))
 }
 
 fn of_file(verb: &str, path: &Path, error: &std::io::Error) -> Failure {

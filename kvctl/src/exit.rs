@@ -8,16 +8,13 @@ use kvapi::{ClientError, Problem, ProblemCode};
 
 /// What helps where a node names no next step itself.
 const HINTS: [(ProblemCode, &str); 7] = [
-    (
-        ProblemCode::NoSuchRoute,
-        "the node that answered runs an older version than kvctl: upgrade it",
-    ),
+    (ProblemCode::NoSuchRoute, "the node runs an older version than kvctl: upgrade the node"),
     (
         ProblemCode::Unauthenticated,
-        "name a token with --token-file, or the cluster's --credentials",
+        "pass a token with --token-file, or the cluster's credentials with --credentials",
     ),
-    (ProblemCode::Forbidden, "`kvctl token ls` shows what each token allows"),
-    (ProblemCode::TlsRequired, "name the cluster's --credentials, or --ca and a token"),
+    (ProblemCode::Forbidden, "`kvctl token ls` shows the scopes of each token"),
+    (ProblemCode::TlsRequired, "pass --credentials, or --ca and a token"),
     (ProblemCode::NoSuchToken, "kvctl token ls"),
     (ProblemCode::NodeUnreachable, "kvctl status"),
     (ProblemCode::Overloaded, "`kvctl hot` shows the busiest keys"),
@@ -124,12 +121,14 @@ impl From<ClientError> for Failure {
         };
         let hint = match &error {
             ClientError::Problem(problem) => problem.hint.clone().or_else(|| hint_for(problem)),
-            ClientError::Unknown { .. } => Some("read the state before you try again".to_owned()),
+            ClientError::Unknown { .. } => {
+                Some("check whether the request was applied before you retry".to_owned())
+            }
             ClientError::Unreachable { .. } => {
                 Some("check --endpoints, or start a node with `kvctl dev up`".to_owned())
             }
             ClientError::OtherHash { .. } => {
-                Some("use the kvctl of the cluster's version".to_owned())
+                Some("use the kvctl version that matches the cluster".to_owned())
             }
             ClientError::Unexpected { .. } | ClientError::Key(_) | ClientError::Argument { .. } => {
                 None

@@ -18,7 +18,8 @@ const ENDPOINT_DEFAULT: &str = "http://127.0.0.1:7400";
 /// Flags of all commands.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Globals {
-    /// Addresses of one or more nodes, separated by commas [default: http://127.0.0.1:7400, or those of --credentials].
+    /// Comma-separated node addresses [default: the nodes in --credentials, or
+    /// http://127.0.0.1:7400].
     #[arg(
         long,
         help_heading = "Global options",
@@ -28,7 +29,7 @@ pub struct Globals {
         value_name = "URLS"
     )]
     pub endpoints: Vec<Endpoint>,
-    /// Directory of a secure cluster's credentials, made by `kvctl credentials`.
+    /// Credentials directory of a secure cluster, created by `kvctl credentials init`.
     #[arg(
         long,
         help_heading = "Global options",
@@ -37,7 +38,7 @@ pub struct Globals {
         value_name = "DIR"
     )]
     pub credentials: Option<PathBuf>,
-    /// File with the certificate of a secure cluster's authority; to be used with a token.
+    /// CA certificate file of a secure cluster; use it with a token.
     #[arg(
         long = "ca",
         help_heading = "Global options",
@@ -46,7 +47,7 @@ pub struct Globals {
         value_name = "FILE"
     )]
     pub authority_file: Option<PathBuf>,
-    /// File with a token; the variable KVCTL_TOKEN holds the token itself.
+    /// File that contains an access token. Alternatively, set KVCTL_TOKEN to the token itself.
     #[arg(
         long,
         help_heading = "Global options",
@@ -73,7 +74,7 @@ pub struct Globals {
     /// The form again, for the commands that know two.
     #[arg(skip)]
     pub output: Format,
-    /// Timeout of each request, retries included, such as 500ms, 5s or 2m.
+    /// Timeout for each request, including retries, such as 500ms, 5s or 2m.
     #[arg(
         long,
         help_heading = "Global options",
@@ -88,14 +89,14 @@ pub struct Globals {
 /// Forms of the data on stdout, of which most commands know the first two ([`Format`]).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Form {
-    /// For people, within 80 columns.
+    /// A table that fits the terminal.
     #[default]
     Table,
-    /// For people, with all columns.
+    /// A table with all columns.
     Wide,
-    /// For programs.
+    /// JSON.
     Json,
-    /// For spreadsheets.
+    /// CSV.
     Csv,
 }
 
@@ -139,17 +140,17 @@ impl Globals {
             let secure = self.endpoints.iter().find(|it| it.scheme() == Some(Scheme::Https));
             return match (secure, &self.token_file) {
                 (Some(endpoint), _) => Err(Failure::usage(format!(
-                    "{endpoint}: https needs --credentials, or --ca with the authority's certificate"
+                    "{endpoint}: https requires --credentials, or --ca with the CA certificate"
                 ))),
                 (None, Some(_)) => Err(Failure::usage(
-                    "a token is sent over https only: name the authority with --ca",
+                    "--token-file requires https: pass the CA certificate with --ca",
                 )),
                 (None, None) => Ok(()),
             };
         };
         if let Some(open) = self.endpoints.iter().find(|it| it.scheme() == Some(Scheme::Http)) {
-            let message = format!("{open}: with credentials, all connections are encrypted");
-            return Err(Failure::usage(message).with_hint("write https:// in its place"));
+            let message = format!("{open}: plain http cannot be used with --credentials or --ca");
+            return Err(Failure::usage(message).with_hint("use https:// instead"));
         }
         let endpoints = std::mem::take(&mut self.endpoints).into_iter();
         self.endpoints = endpoints.map(|endpoint| endpoint.with_scheme(Scheme::Https)).collect();
@@ -177,8 +178,10 @@ impl Globals {
         if let Some(secure) = endpoints.iter().find(|it| it.scheme() == Some(Scheme::Https))
             && security.is_none()
         {
-            let message =
-                format!("{secure}: name a secure cluster by the folder with its credentials");
+            let message = format!(
+                "{secure}: for a secure cluster, pass its credentials directory instead of \
+                     an address"
+            );
             return Err(Failure::usage(message));
         }
         Ok(Self { endpoints, security, ..self.clone() })

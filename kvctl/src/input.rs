@@ -21,12 +21,12 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         "m" => 60.0,
         "h" => 3600.0,
         "d" => 86400.0,
-        _ => return Err("a duration is a number with ms, s, m, h or d".to_owned()),
+        _ => return Err("expected a number with the unit ms, s, m, h or d".to_owned()),
     };
-    let number: f64 = number.parse().map_err(|_| "not a duration, such as 5s".to_owned())?;
+    let number: f64 = number.parse().map_err(|_| "expected a duration, such as 5s".to_owned())?;
     match Duration::try_from_secs_f64(number * seconds_per_unit) {
         Ok(duration) if !duration.is_zero() => Ok(duration),
-        _ => Err("a duration is greater than zero, and not endless".to_owned()),
+        _ => Err("the duration must be greater than zero and finite".to_owned()),
     }
 }
 
@@ -44,11 +44,14 @@ pub fn parse_amount(text: &str) -> Result<u64, String> {
         "MB" => 1e6,
         "GB" => 1e9,
         "TB" => 1e12,
-        _ => return Err("an amount is a number with B, KiB, MiB, GiB, TiB or KB to TB".to_owned()),
+        _ => {
+            return Err("expected a number with the unit B, KiB, MiB, GiB, TiB, KB, MB, GB or TB"
+                .to_owned());
+        }
     };
     match number.parse::<f64>() {
         Ok(number) if number * bytes_per_unit <= 1e18 => Ok((number * bytes_per_unit) as u64),
-        _ => Err("not an amount, such as 24TiB".to_owned()),
+        _ => Err("expected a size, such as 24TiB".to_owned()),
     }
 }
 
@@ -57,7 +60,7 @@ pub fn parse_if_version(text: &str) -> Result<Precondition, String> {
     match (text, parse_version(text)) {
         ("*", _) => Ok(Precondition::Exists),
         (_, Some(version)) => Ok(Precondition::Version(version)),
-        (_, None) => Err("give a version or *".to_owned()),
+        (_, None) => Err("expected a version number or *".to_owned()),
     }
 }
 
@@ -66,7 +69,8 @@ pub fn parse_ttl(text: &str) -> Result<Ttl, String> {
     if text == "keep" {
         return Ok(Ttl::Keep);
     }
-    Ttl::of(parse_duration(text)?).ok_or_else(|| "a value is kept for 1ms to ten years".to_owned())
+    Ttl::of(parse_duration(text)?)
+        .ok_or_else(|| "the TTL must be between 1ms and ten years".to_owned())
 }
 
 /// Parses a version with or without its quotes.
@@ -103,9 +107,9 @@ pub fn value_of(argument: Option<&OsStr>, file: Option<&Path>) -> Result<Bytes, 
             read_bounded(file, &name)
         }
         (None, None) => Err(Failure::usage(
-            "no value: give one after the key, - to read it from standard input, or --file PATH",
+            "missing value: pass it after the key, use - for standard input, or use --file PATH",
         )),
-        (Some(_), Some(_)) => Err(Failure::usage("give a value or --file, not both")),
+        (Some(_), Some(_)) => Err(Failure::usage("pass either a value or --file, not both")),
     }
 }
 
@@ -125,7 +129,8 @@ fn read_bounded(source: impl Read, name: &str) -> Result<Bytes, Failure> {
     let read = source.take(limit).read_to_end(&mut value);
     read.map_err(|error| Failure::usage(format!("cannot read {name}: {error}")))?;
     if value.len() > VALUE_BYTES_MAX_CAP {
-        let message = format!("{name} is larger than any node takes ({VALUE_BYTES_MAX_CAP} bytes)");
+        let message =
+            format!("{name} exceeds the maximum value size of {VALUE_BYTES_MAX_CAP} bytes");
         return Err(Failure::new(Exit::Usage, message));
     }
     Ok(Bytes::from(value))

@@ -19,6 +19,8 @@ mod mirror;
 mod output;
 mod probe;
 mod progress;
+#[cfg(test)]
+mod reference;
 mod resolve;
 mod simulate;
 mod survey;

@@ -65,7 +65,8 @@ impl Listing {
                     missing.push(partition)
                 }
                 (Some(_), None) => {
-                    let hint = "check `kvctl status`; --partial leaves out the partitions that are unavailable";
+                    let hint =
+                        "check `kvctl status`, or pass --partial to skip unavailable partitions";
                     return Err(Failure::from(error).with_hint(hint));
                 }
                 _ => return Err(error.into()),

@@ -110,7 +110,10 @@ impl Mirror {
                 if claim.token().is_none() {
                     self.raise_versions().await?;
                     self.compare(&changes).await?;
-                    output::note(&format!("{} is copied; following it", self.from.name));
+                    output::note(&format!(
+                        "initial sync of {} is complete; following it",
+                        self.from.name
+                    ));
                 }
                 then(&changes, &mut claim, &mut Lag::new()).await
             };
@@ -121,7 +124,7 @@ impl Mirror {
                     if failure.exit == Exit::Conflict && failure.hint.is_none() =>
                 {
                     return Err(failure.with_hint(
-                        "run the command again: it checks both clusters and says what to do",
+                        "run the command again; it checks both clusters and reports what to do",
                     ));
                 }
                 Err(Stop::Failed(failure)) => return Err(failure),
@@ -129,7 +132,8 @@ impl Mirror {
                     claim.check_source(&self.from).await?;
                     let name = &self.from.name;
                     output::note(&format!(
-                        "more has changed than {name} remembers: both clusters are compared again"
+                        "the mirror fell behind the watch history of {name}; comparing both \
+                         clusters again"
                     ));
                     claim.note(None).await?;
                 }

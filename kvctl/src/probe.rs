@@ -33,7 +33,7 @@ pub async fn get(
     match tokio::time::timeout(timeout, exchange(address, path, security)).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer within {} ms", timeout.as_millis())),
+        Err(_) => Err(format!("no response within {} ms", timeout.as_millis())),
     }
 }
 

@@ -17,7 +17,8 @@ use crate::exit::{Exit, Failure};
 
 /// A request that fails is not sent again after this long.
 const PATIENCE: Duration = Duration::from_secs(45);
-const SETTINGS: &str = "check the bucket's name, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT_URL and SSL_CERT_FILE";
+const SETTINGS: &str = "check the bucket name, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
+    AWS_REGION, AWS_ENDPOINT_URL and SSL_CERT_FILE";
 
 /// The objects of a bucket whose names begin alike. Cheap to clone.
 #[derive(Clone)]
@@ -34,7 +35,7 @@ impl Bucket {
         let (name, prefix) = location.split_once('/').unwrap_or((location, ""));
         let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
         if name.is_empty() || !name.bytes().all(is_legal) {
-            return Err(unusable(&"not the name of a bucket"));
+            return Err(unusable(&"invalid bucket name"));
         }
         let prefix = Path::parse(prefix).map_err(|error| unusable(&error))?;
         // It fails only if that was done before.
@@ -114,11 +115,13 @@ fn check(builder: &AmazonS3Builder) -> Result<(), String> {
     for key in [Endpoint, S3Endpoint, AccessKeyId, Region, Token] {
         let Some(value) = builder.get_config_value(&key) else { continue };
         if matches!(key, Endpoint | S3Endpoint) && !is_url(&value) {
-            return Err("AWS_ENDPOINT_URL is not an address such as https://host:9000".to_owned());
+            return Err(
+                "invalid AWS_ENDPOINT_URL: expected a URL such as https://host:9000".to_owned()
+            );
         }
         if !value.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(format!(
-                "{} has a space or a line break in it",
+                "{} contains whitespace or a non-ASCII character",
                 key.as_ref().to_uppercase()
             ));
         }

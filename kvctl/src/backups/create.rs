@@ -77,7 +77,10 @@ pub async fn create(source: Source, target: &Target, options: Options) -> Result
                     continue;
                 }
                 Err(Unread::Partition(failure)) => {
-                    return Err(failure.with_hint("check `kvctl status`; --stale accepts a replica without a leader, and --partial skips partitions that have none"));
+                    return Err(failure.with_hint(
+                        "check `kvctl status`; --stale reads from a replica without a leader, \
+                         and --partial skips partitions with no readable replica",
+                    ));
                 }
                 Err(unread) => return Err(unread.into()),
             };
@@ -100,7 +103,10 @@ pub async fn create(source: Source, target: &Target, options: Options) -> Result
             });
             for record in records {
                 let record = record.map_err(|error| {
-                    Failure::new(Exit::CheckFailed, format!("a temporary file: {error}"))
+                    Failure::new(
+                        Exit::CheckFailed,
+                        format!("cannot read a temporary file: {error}"),
+                    )
                 })?;
                 for range in cutter.push(record) {
                     ranges.write(range, &mut manifest, &mut written).await?;
@@ -122,8 +128,8 @@ pub async fn create(source: Source, target: &Target, options: Options) -> Result
         Ok(Created { name, manifest, written })
     };
     let left = || {
-        Failure::interrupted("there is no backup yet")
-            .with_hint("the same command makes one, and uses what is written already")
+        Failure::interrupted("the backup was not created")
+            .with_hint("run the same command again; it reuses the chunks already written")
     };
     let created = unless_interrupted(work, left).await;
     if let (Err(failure), Ok(_)) = (running.end().await, &created) {
@@ -138,9 +144,10 @@ async fn refuse_incomplete(client: &Client) -> Result<(), Failure> {
     match client.get(MIRROR_KEY.as_bytes(), GetOptions::default()).await?.into_value() {
         None => Ok(()),
         Some(_) => {
-            Err(Failure::new(Exit::Conflict, "this cluster is a mirror that was not cut over")
+            Err(Failure::new(Exit::Conflict, "this cluster is a mirror that has not been cut over")
                 .with_hint(format!(
-                    "back up the one that it follows; if that is lost, `kvctl del {MIRROR_KEY}`"
+                    "back up the source cluster instead; if the source is lost, run `kvctl del \
+                     {MIRROR_KEY}` first"
                 )))
         }
     }
@@ -155,7 +162,7 @@ async fn last_whole(target: &Target, cluster: &str) -> Result<Option<Arc<Manifes
         let Ok(manifest) = load(target, name).await? else { continue };
         if chunks.missing(&manifest) > 0 {
             output::note(&format!(
-                "{name} is damaged and not built upon; see `kvctl backup verify`"
+                "backup {name} is damaged and is not used as a base; see `kvctl backup verify`"
             ));
             continue;
         }
@@ -220,7 +227,7 @@ async fn publish(
         return Ok(name);
     }
     target.delete(&path).await?;
-    let message =
-        "the backup took a pause of more than 15 minutes, so `prune` may have deleted its chunks";
-    Err(Failure::new(Exit::Conflict, message).with_hint("run it again"))
+    let message = "the backup stalled for more than 15 minutes, so `kvctl backup prune` may have \
+        deleted its chunks";
+    Err(Failure::new(Exit::Conflict, message).with_hint("run the command again"))
 }

@@ -31,14 +31,16 @@ impl Folder {
         let target = Self { folder: Arc::new(folder.to_owned()), last_file: Arc::default() };
         match folder.is_dir() {
             true => Ok(target),
-            false => Err(Failure::new(Exit::NotFound, format!("there is no folder {target}"))),
+            false => {
+                Err(Failure::new(Exit::NotFound, format!("directory {target} does not exist")))
+            }
         }
     }
 
     /// The same; a folder that is missing is made.
     pub fn open_or_make(folder: &Path) -> Result<Self, Failure> {
         fs::create_dir_all(folder).map_err(|error| {
-            Failure::new(Exit::CheckFailed, format!("cannot make {}: {error}", folder.display()))
+            Failure::new(Exit::CheckFailed, format!("cannot create {}: {error}", folder.display()))
         })?;
         if !folder.join(RESERVE).exists() {
             // Where that fails, so will the backup, and it says why.
@@ -117,7 +119,8 @@ impl Folder {
             Failure::new(Exit::CheckFailed, format!("cannot {what} {self}/{name}: {error}"));
         match error.kind() {
             ErrorKind::StorageFull | ErrorKind::QuotaExceeded => failure.with_hint(
-                "make room, such as with `kvctl backup prune`, and run it again: what is written already is used",
+                "free disk space, for example with `kvctl backup prune`, and run the command \
+                 again; it reuses the chunks already written",
             ),
             _ => failure,
         }

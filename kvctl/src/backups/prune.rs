@@ -62,8 +62,9 @@ async fn sweep(
     for name in names(target).await? {
         let manifest = load(target, &name).await?.map_err(|reason| {
             // What it needs is not known, so nothing can be deleted.
-            let message = format!("the manifest of {name} cannot be read: {reason}");
-            let hint = format!("delete {target}/{} if it is of no use", manifest_path(&name));
+            let message = format!("cannot read the manifest of backup {name}: {reason}");
+            let hint =
+                format!("delete {target}/{} if you do not need this backup", manifest_path(&name));
             Failure::new(Exit::CheckFailed, message).with_hint(hint)
         })?;
         let chunks = manifest.ranges.iter().flat_map(|range| &range.chunks);
@@ -101,8 +102,8 @@ async fn sweep(
         pruned.bytes += bytes;
         let Some(running) = running else { continue };
         if !running.is_valid().await? {
-            let message = "`prune` took a pause of more than 15 minutes, and others went ahead";
-            return Err(Failure::new(Exit::Conflict, message).with_hint("run it again"));
+            let message = "pruning stalled for more than 15 minutes and lost its lock";
+            return Err(Failure::new(Exit::Conflict, message).with_hint("run the command again"));
         }
         target.delete(&chunk_path(id)).await?;
     }

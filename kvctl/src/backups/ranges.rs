@@ -45,7 +45,7 @@ pub async fn chunks(
     let mut unpacked = Vec::with_capacity(layers.len());
     for &Layer { id, bytes: _ } in layers {
         let Some(file) = target.read(&chunk_path(id)).await? else {
-            return Ok(Err(Damage { chunk: id, reason: "it is missing".to_owned() }));
+            return Ok(Err(Damage { chunk: id, reason: "the chunk is missing".to_owned() }));
         };
         match off_the_runtime(move || ChunkFile::unpack(id, &file)).await? {
             Ok(items) => unpacked.push(items),
@@ -70,7 +70,7 @@ pub async fn records(
         (digest(&records) == want).then_some(records)
     });
     let chunk = entry.chunks.first().expect("checked when the manifest was read").id;
-    let reason = "it is whole, but does not have the records that the manifest lists".to_owned();
+    let reason = "the chunk is intact, but its records do not match the manifest".to_owned();
     Ok(merged.await?.ok_or(Damage { chunk, reason }))
 }
 
@@ -91,7 +91,7 @@ pub async fn write(
         return Ok(WrittenRange { entry: RangeEntry { range, content, chunks: layers }, bytes: 0 });
     }
     let unpacked = chunks(&target, &layers).await?.unwrap_or_else(|damage| {
-        output::note(&format!("{damage}; its range is written anew"));
+        output::note(&format!("{damage}; rewriting its range"));
         Vec::new()
     });
     let (after, file) = off_the_runtime(move || packed(range, &unpacked, &items)).await?;

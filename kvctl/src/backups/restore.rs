@@ -73,8 +73,7 @@ pub struct Restored {
 pub async fn refuse_unfinished_restore(client: &Client) -> Result<(), Failure> {
     let Some((Marker { backup, .. }, _)) = marker(client).await? else { return Ok(()) };
     let message = format!("the restore of {backup} into this cluster is not finished");
-    let hint =
-        format!("finish it with `kvctl restore`; if nobody wants that, `kvctl del {MARKER}`");
+    let hint = format!("finish it with `kvctl restore`, or abandon it with `kvctl del {MARKER}`");
     Err(Failure::new(Exit::Conflict, message).with_hint(hint))
 }
 
@@ -100,7 +99,7 @@ pub async fn restore(source: &Source, order: Order<'_>) -> Result<Restored, Fail
     let mut stored = std::pin::pin!(stream::iter(stored).buffered(RANGES_AT_ONCE));
     while let Some(damage) = stored.next().await {
         if let Some(damage) = damage? {
-            output::note(&format!("left out: {damage}"));
+            output::note(&format!("skipped: {damage}"));
         }
         at.ranges += 1;
         progress.set(at.ranges);
@@ -138,11 +137,12 @@ async fn begin(client: &Client, name: &str) -> Result<(Marker, bool), Failure> {
         }
         Some((Marker { backup, .. }, _)) => {
             let message = format!("the restore of {backup} into this cluster is not finished");
-            let hint = "finish that one, or begin with a new cluster";
+            let hint = "finish that restore, or restore into a new cluster";
             return Err(Failure::new(Exit::Conflict, message).with_hint(hint));
         }
         None => {
-            let hint = "restore into a new cluster; `kvctl import` adds keys to one that has some";
+            let hint =
+                "restore into a new cluster, or use `kvctl import` to add keys to this cluster";
             refuse_keys(client, hint).await?;
             (0, Precondition::Absent)
         }
@@ -154,8 +154,9 @@ async fn begin(client: &Client, name: &str) -> Result<(Marker, bool), Failure> {
         Err(error)
             if error.problem().is_some_and(|it| it.code == ProblemCode::PreconditionFailed) =>
         {
-            let failure = Failure::new(Exit::Conflict, "another `kvctl restore` is at work");
-            Err(failure.with_hint("wait for it; if it has died, run this command again"))
+            let failure = Failure::new(Exit::Conflict, "another `kvctl restore` is running");
+            Err(failure
+                .with_hint("wait for it to finish; if it has crashed, run this command again"))
         }
         Err(error) => Err(error.into()),
     }
@@ -167,7 +168,7 @@ pub async fn refuse_keys(client: &Client, hint: &str) -> Result<(), Failure> {
     let (keys, _) = client.scan_page(&options).await?;
     let Some(found) = keys.first() else { return Ok(()) };
     let key = output::shortened(&output::printable(&found.key), 40);
-    let message = format!("the cluster is not empty: it has the key {key}");
+    let message = format!("the cluster is not empty: it contains the key {key}");
     Err(Failure::new(Exit::Conflict, message).with_hint(hint))
 }
 
@@ -178,7 +179,7 @@ async fn marker(client: &Client) -> Result<Option<(Marker, u64)>, Failure> {
     match serde_json::from_slice(&value.bytes) {
         Ok(marker) => Ok(Some((marker, value.version))),
         Err(_) => {
-            let message = format!("the key {MARKER} is not what a restore leaves there");
+            let message = format!("the key {MARKER} does not contain a valid restore marker");
             Err(Failure::new(Exit::Conflict, message))
         }
     }
@@ -233,9 +234,10 @@ pub fn encoded(records: &[Item]) -> Bytes {
 }
 
 fn damaged(damage: &Damage, records: u64) -> Failure {
-    let message = format!("the backup is damaged, {records} records are affected: {damage}");
+    let message = format!("the backup is damaged ({records} records affected): {damage}");
     Failure::new(Exit::CheckFailed, message).with_hint(
-        "--skip-damaged restores all others; an older backup may have these: `kvctl backup verify` shows which are whole",
+        "pass --skip-damaged to restore the other records, or find an intact backup with `kvctl \
+         backup verify`",
     )
 }
 
@@ -269,7 +271,7 @@ async fn compare(
         if clock_ms <= alive_at_ms {
             break (there, alive_at_ms);
         }
-        output::note("the comparison took longer than expected, and begins again");
+        output::note("verification took longer than expected; starting it again");
     };
     let (mut want, mut damages, mut records_lost) = (ContentDigest::default(), Vec::new(), 0);
     let progress = Progress::new(manifest.ranges.len(), "ranges compared");
@@ -296,11 +298,13 @@ async fn compare(
     want.add(mark.as_bytes());
     if there != want {
         let message = format!(
-            "the cluster has {} records with digest {}, and the backup {} with {}",
+            "the cluster has {} records with digest {}, but the backup has {} records with \
+             digest {}",
             there.records, there.sum, want.records, want.sum
         );
         return Err(Failure::new(Exit::CheckFailed, message).with_hint(
-            "did clients write meanwhile? Then all is well but for that; if not, begin again with a new cluster",
+            "this is expected if clients wrote during the restore; otherwise restore into a new \
+             cluster",
         ));
     }
     Ok((content, damages, records_lost))

@@ -96,7 +96,7 @@ impl Running {
         running.end().await?;
         let (what, since) = (other.work.in_words(), output::utc(other.began_ms));
         let message = format!("{what} in {target} since {since}; nothing was changed");
-        let hint = "wait until it has ended; one that was killed counts for 15 minutes more";
+        let hint = "wait for it to finish; the lock of a killed process expires after 15 minutes";
         Err(Failure::new(Exit::Conflict, message).with_hint(hint))
     }
 
@@ -118,8 +118,8 @@ impl Work {
     /// What is under way.
     pub fn in_words(self) -> &'static str {
         match self {
-            Self::Create => "a backup is made",
-            Self::Prune => "backups are deleted",
+            Self::Create => "a backup has been running",
+            Self::Prune => "a prune has been running",
         }
     }
 }

@@ -261,7 +261,9 @@ impl Source {
                     rest.split().freeze()
                 }
                 Ok(None) => {
-                    return broken("it stopped in the middle of a partition; its log says why");
+                    return broken(
+                        "the response ended in the middle of a partition; check the node's log",
+                    );
                 }
                 Err(error) => return Ok(Err(error)),
             };
@@ -276,7 +278,7 @@ impl Source {
                         return Ok(Ok((contents.head, end, taken)));
                     }
                     Ok(Some(Piece::End(_))) | Err(_) => {
-                        return broken("its records do not have the checksum that it sent");
+                        return broken("checksum mismatch in the received records");
                     }
                 }
             }
@@ -314,9 +316,10 @@ impl Source {
     }
 
     fn no_temporary(&self, error: &std::io::Error) -> Failure {
-        let message = format!("no temporary file in {}: {error}", self.temporary.display());
+        let message =
+            format!("cannot write a temporary file in {}: {error}", self.temporary.display());
         Failure::new(Exit::CheckFailed, message)
-            .with_hint("name a folder with more room in the variable TMPDIR")
+            .with_hint("set TMPDIR to a directory with more free space")
     }
 }
 
@@ -330,7 +333,9 @@ fn why_unread(error: Option<ClientError>) -> Failure {
         |error: &ClientError| error.problem().is_some_and(|it| it.code == ProblemCode::NotLeader);
     match error {
         Some(error) if !has_no_replica(&error) => error.into(),
-        Some(_) | None => Failure::new(Exit::Unreachable, "no node has a replica of it"),
+        Some(_) | None => {
+            Failure::new(Exit::Unreachable, "no node has a replica of this partition")
+        }
     }
 }
 

@@ -48,9 +48,9 @@ impl Target {
             #[cfg(feature = "s3")]
             ("s3", Some(rest)) => Bucket::open(rest).map(Self::Bucket),
             #[cfg(not(feature = "s3"))]
-            ("s3", Some(_)) => Err(Failure::usage("this kvctl was built without the feature `s3`")),
-            _ => Err(Failure::usage(format!("backups cannot be kept in {}", location.display()))
-                .with_hint("name a folder, or s3://BUCKET/PREFIX")),
+            ("s3", Some(_)) => Err(Failure::usage("this kvctl was built without the `s3` feature")),
+            _ => Err(Failure::usage(format!("unsupported backup location {}", location.display()))
+                .with_hint("specify a directory or s3://BUCKET/PREFIX")),
         })
     }
 

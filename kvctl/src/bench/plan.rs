@@ -23,9 +23,9 @@ pub enum Kind {
 /// How often each key is chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Distribution {
-    /// All keys alike.
+    /// All keys are equally likely.
     Uniform,
-    /// The first keys most often.
+    /// A few keys receive most requests.
     Zipf,
 }
 

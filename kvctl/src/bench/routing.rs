@@ -64,7 +64,9 @@ impl Routing {
         let lost = runtime.block_on(unresolvable(&table));
         if !lost.is_empty() {
             let lost = lost.join(", ");
-            note(&format!("note: cannot resolve {lost}: requests go to the endpoints instead"));
+            note(&format!(
+                "note: cannot resolve {lost}; sending requests to the endpoints instead"
+            ));
             return Ok(Self::by_endpoint(&client));
         }
         let routes = Arc::new(Routes::new(table));

@@ -89,8 +89,7 @@ pub fn run<C: Client>(
         let tallies = workers
             .into_iter()
             .map(|thread| {
-                let failed =
-                    Failure::new(Exit::CheckFailed, "a thread of the load generator failed");
+                let failed = Failure::new(Exit::CheckFailed, "a load generator thread failed");
                 thread.join().unwrap_or(Err(failed))
             })
             .collect::<Vec<_>>();

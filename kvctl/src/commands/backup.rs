@@ -32,37 +32,37 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// Back the whole cluster up; only what has changed since the last backup is written.
+    /// Back up the whole cluster, writing only the changes since the last backup.
     Create(CreateArgs),
-    /// List the backups in a folder or a bucket.
+    /// List the backups in a directory or bucket.
     Ls {
-        /// Where the backups are: a folder, or `s3://BUCKET/PREFIX`.
+        /// Backup location: a directory or `s3://BUCKET/PREFIX`.
         target: PathBuf,
     },
-    /// Read backups and check that they can be restored.
+    /// Read backups in full and verify their checksums.
     Verify {
-        /// Where the backups are: a folder, or `s3://BUCKET/PREFIX`.
+        /// Backup location: a directory or `s3://BUCKET/PREFIX`.
         target: PathBuf,
-        /// The backup to read [default: all].
+        /// Name of the backup to verify [default: all backups].
         name: Option<String>,
     },
-    /// Delete old backups; each number applies to the backups of one cluster.
+    /// Delete old backups; the retention flags apply to each cluster separately.
     Prune(PruneArgs),
 }
 
 #[derive(Debug, clap::Args)]
 struct CreateArgs {
-    /// A folder, or `s3://BUCKET/PREFIX`; it may have backups already, also of other clusters.
+    /// Backup location: a directory or `s3://BUCKET/PREFIX`. Several clusters can share a location.
     target: PathBuf,
-    /// Write everything, which also replaces damaged chunks.
+    /// Create a full backup instead of an incremental one, and rewrite damaged chunks.
     #[arg(long)]
     full: bool,
     #[command(flatten)]
     reading: Reading,
-    /// Take what is left of partitions that have lost their leader; the newest writes may be missing.
+    /// Read partitions that have no leader from a surviving replica; recent writes may be missing.
     #[arg(long)]
     stale: bool,
-    /// Leave out partitions of which no replica can be read, and name them; implies --stale.
+    /// Skip and report partitions with no readable replica; implies --stale.
     #[arg(long)]
     partial: bool,
 }
@@ -70,28 +70,35 @@ struct CreateArgs {
 /// How a cluster is read.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Reading {
-    /// Read at most this much in a second of each partition, four at a time [default: 64MiB].
+    /// Maximum bytes per second to read from each partition, at least 1MiB; four partitions are read
+    /// at a time [default: 64MiB].
     #[arg(long, value_name = "AMOUNT", value_parser = parse_amount)]
     rate: Option<u64>,
-    /// Give up if a partition cannot be read for this long.
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, default_value = "2m")]
+    /// Fail if a partition stays unreadable for this long.
+    #[arg(
+        long = "read-timeout",
+        alias = "patience",
+        value_name = "DURATION",
+        value_parser = parse_duration,
+        default_value = "2m"
+    )]
     patience: Duration,
 }
 
 #[derive(Debug, clap::Args)]
 struct PruneArgs {
-    /// Where the backups are: a folder, or `s3://BUCKET/PREFIX`.
+    /// Backup location: a directory or `s3://BUCKET/PREFIX`.
     target: PathBuf,
-    /// Keep this many of the newest backups.
+    /// Number of most recent backups to keep.
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     keep_last: usize,
-    /// Keep the newest backup of each of this many days.
+    /// Number of daily backups to keep: the newest of each day.
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     keep_daily: usize,
-    /// Keep the newest backup of each of this many weeks.
+    /// Number of weekly backups to keep: the newest of each week.
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     keep_weekly: usize,
-    /// Only show what would be deleted.
+    /// Show what would be deleted without deleting it.
     #[arg(long)]
     dry_run: bool,
     /// Skip the confirmation prompt; required when there is no terminal.
@@ -121,7 +128,8 @@ pub async fn run(globals: &Globals, Args { action }: Args) -> Result<(), Failure
         Action::Ls { target } => list(globals, &Target::open(&target)?).await,
         Action::Verify { target, name } => {
             let target = Target::open(&target)?;
-            let left = || Failure::interrupted("not all was read, and nothing was changed");
+            let left =
+                || Failure::interrupted("verification is incomplete, and nothing was changed");
             unless_interrupted(check(globals, &target, name), left).await
         }
         Action::Prune(args) => delete_old(globals, args).await,
@@ -174,7 +182,7 @@ async fn make(globals: &Globals, args: CreateArgs) -> Result<(), Failure> {
     if !told.stale_partitions.is_empty() {
         let partitions = count(told.stale_partitions.len() as u64, "partition");
         output::note(&format!(
-            "warning: {partitions} without a leader: their newest writes may be missing"
+            "warning: {partitions} had no leader, so recent writes may be missing"
         ));
     }
     match globals.output {
@@ -245,7 +253,7 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
         return output::json(&listed);
     }
     match rows.is_empty() {
-        true => output::note(&format!("there is no backup in {target}")),
+        true => output::note(&format!("no backups found in {target}")),
         false => output::text(&globals.table(&["backup", "state", "records", "bytes"], rows))?,
     }
     listed.unfinished.iter().for_each(tell_unfinished);
@@ -259,7 +267,7 @@ async fn unfinished(target: &Target) -> Result<Vec<Note>, Failure> {
 /// Tells of somebody at work, or of a process that was killed: what it left is no backup.
 fn tell_unfinished(note: &Note) {
     let (what, began, seen) = (note.work.in_words(), utc(note.began_ms), utc(note.seen_ms));
-    output::note(&format!("unfinished: {what} since {began}, last seen at work {seen}"));
+    output::note(&format!("unfinished: {what} since {began}, last active at {seen}"));
 }
 
 async fn check(globals: &Globals, target: &Target, name: Option<String>) -> Result<(), Failure> {
@@ -269,7 +277,7 @@ async fn check(globals: &Globals, target: &Target, name: Option<String>) -> Resu
     };
     unfinished(target).await?.iter().for_each(tell_unfinished);
     if names.is_empty() {
-        let message = format!("there is no backup in {target}");
+        let message = format!("no backups found in {target}");
         let hint = format!("kvctl backup create {target}");
         return Err(Failure::new(Exit::NotFound, message).with_hint(hint));
     }
@@ -296,9 +304,11 @@ async fn check(globals: &Globals, target: &Target, name: Option<String>) -> Resu
     }
     let Some(first) = damaged.first() else { return Ok(()) };
     damaged.iter().for_each(|it| output::note(&format!("{}: {}", it.name, it.reason)));
-    let message = format!("{} and perhaps others cannot be restored as a whole", first.name);
+    let message =
+        format!("at least one backup is damaged and cannot be fully restored: {}", first.name);
     Err(Failure::new(Exit::CheckFailed, message).with_hint(
-        "`kvctl backup create --full` makes one that can; `kvctl restore --skip-damaged` saves the rest of this one",
+        "create a new backup with `kvctl backup create --full`, or restore the intact part with \
+         `kvctl restore --skip-damaged`",
     ))
 }
 
@@ -307,16 +317,17 @@ async fn delete_old(globals: &Globals, args: PruneArgs) -> Result<(), Failure> {
     let PruneArgs { keep_last: last, keep_daily: daily, keep_weekly: weekly, .. } = args;
     let retention = Retention { last, daily, weekly };
     if retention == Retention::default() {
-        let message = "say what to keep, such as --keep-last 3 --keep-daily 7 --keep-weekly 4";
+        let message =
+            "specify which backups to keep, such as --keep-last 3 --keep-daily 7 --keep-weekly 4";
         return Err(Failure::usage(message));
     }
     let mut pruned = prune(&target, retention, true).await?;
     if !args.dry_run && (!pruned.deleted.is_empty() || pruned.chunks > 0) {
         let deleted = count(pruned.deleted.len() as u64, "backup");
         let consequence = format!(
-            "{deleted} will be deleted, and {} that no other one needs; {} stay.",
+            "This deletes {deleted} and {} of unreferenced chunks, and keeps {}.",
             bytes(pruned.bytes),
-            pruned.kept.len()
+            count(pruned.kept.len() as u64, "backup")
         );
         output::confirm(&consequence, args.yes)?;
         pruned = prune(&target, retention, false).await?;

@@ -13,9 +13,10 @@ use crate::output::{self, Format};
 /// Arguments of `batch`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// File with one operation on each line, such as {"op":"put","key":"k","value":"v"}; - reads standard input.
+    /// File with one JSON operation per line, such as {"op":"put","key":"k","value":"v"}, or - for
+    /// standard input.
     file: PathBuf,
-    /// All operations take effect or none. Their keys must share one {tag}.
+    /// Apply all operations or none. All keys must have the same {tag}.
     #[arg(long)]
     atomic: bool,
 }
@@ -104,7 +105,7 @@ fn verdict(results: &[OpResult], reads: &[bool]) -> Result<(), Failure> {
         (unknown, _) => {
             let message = format!("the outcome of {unknown} of {of} operations is unknown{rest}");
             Err(Failure::new(Exit::Unknown, message)
-                .with_hint("read their keys before you send them again"))
+                .with_hint("read the affected keys before you retry"))
         }
     }
 }
@@ -114,7 +115,7 @@ fn operations(text: &str) -> Result<Vec<BatchOp>, Failure> {
     let lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty());
     let parse = |(number, line)| {
         serde_json::from_str(line)
-            .map_err(|error| Failure::usage(format!("line {number} is no operation: {error}")))
+            .map_err(|error| Failure::usage(format!("invalid operation on line {number}: {error}")))
     };
     lines.map(parse).collect()
 }
@@ -134,8 +135,7 @@ fn after(done: usize, failure: Failure) -> Failure {
     match done {
         0 => failure,
         done => {
-            let message =
-                format!("the first {done} operations were executed; then: {}", failure.message);
+            let message = format!("stopped after the first {done} operations: {}", failure.message);
             Failure { message, ..failure }
         }
     }
@@ -152,7 +152,7 @@ mod tests {
         let text = "{\"op\":\"get\",\"key\":\"a\"}\n\n{\"op\":\"incr\",\"key\":\"b\",\"by\":2}\n";
         assert_eq!(operations(text).unwrap().len(), 2);
         let failure = operations("{\"op\":\"get\",\"key\":\"a\"}\n{\"op\":\"fly\"}").unwrap_err();
-        assert!(failure.message.starts_with("line 2 is no operation"), "{}", failure.message);
+        assert!(failure.message.starts_with("invalid operation on line 2"), "{}", failure.message);
     }
 
     #[test]

@@ -27,11 +27,11 @@ const EXIT_INTERRUPTED: i32 = 130;
 /// Arguments of `bench`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// How long to measure, plus up to 1s for pending answers; ctrl-c ends it earlier.
+    /// How long to measure, plus up to 1s for pending responses; Ctrl-C stops early.
     #[arg(long, default_value = "10s", value_parser = parse_duration)]
     duration: Duration,
-    /// Operations started per second, however long others take [default: each connection starts the next
-    /// operation when the last one has ended].
+    /// Operations to start per second, regardless of latency (open loop) [default: each connection
+    /// sends one request at a time (closed loop)].
     #[arg(long, value_parser = parse_rate)]
     rate: Option<f64>,
     /// Maximum number of requests in flight.
@@ -43,35 +43,35 @@ pub struct Args {
     /// Size of each value in bytes.
     #[arg(long, default_value_t = 256, value_parser = parse_value_bytes)]
     value_size: usize,
-    /// Share of reads, from 0 (only writes) to 1 (only reads).
+    /// Fraction of operations that are reads, from 0 to 1.
     #[arg(long, default_value_t = 0.5, value_parser = parse_share)]
     read_share: f64,
-    /// How keys are chosen: uniform, or zipf (few keys most often).
+    /// Key distribution: uniform, or zipf (a few keys receive most requests).
     #[arg(long, value_enum, hide_possible_values = true, default_value_t = Distribution::Uniform)]
     distribution: Distribution,
     /// Send requests directly to the leader (ring), or to the endpoints (any).
     #[arg(long, value_enum, hide_possible_values = true, default_value_t = RouteArg::Ring)]
     route: RouteArg,
-    /// Consistency of reads: linearizable or stale.
+    /// Read consistency: linearizable or stale.
     #[arg(long, default_value = "linearizable", value_parser = parse_consistency)]
     consistency: Consistency,
     /// Write all keys once before measuring.
     #[arg(long)]
     preload: bool,
-    /// Seed of the random sequence of operations.
+    /// Random seed for the sequence of operations.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Prefix of all keys. They stay in the cluster after the benchmark.
+    /// Prefix of the benchmark keys, which remain in the cluster afterwards.
     #[arg(long, default_value = "bench-")]
     key_prefix: String,
-    /// Threads of the load generator [default: one per core, at most 2].
+    /// Number of load generator threads [default: one per core, at most 2].
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64))]
     threads: Option<u16>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum RouteArg {
-    /// Straight to the leader.
+    /// Directly to the leader.
     Ring,
     /// To any endpoint.
     Any,
@@ -80,7 +80,7 @@ enum RouteArg {
 /// Runs the command.
 pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if args.key_prefix.len() > 1024 {
-        return Err(Failure::usage("--key-prefix has at most 1024 bytes"));
+        return Err(Failure::usage("--key-prefix is too long: the maximum is 1024 bytes"));
     }
     let is_ended = end_on_interrupt()?;
     let routing = match args.route {
@@ -97,7 +97,7 @@ pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             note(&format!("writing {} keys", args.keys));
             let report = run::run(&plan, Schedule::Preload, &intensity, client)?;
             if is_ended.load(Ordering::Relaxed) {
-                return Err(Failure::interrupted("not all keys are written"));
+                return Err(Failure::interrupted("the preload is incomplete"));
             }
             if report.operations < args.keys {
                 let missing = args.keys - report.operations;
@@ -210,7 +210,7 @@ fn print(
     output::text(&report.in_words())?;
     let gets = report.gets.as_ref().map_or(0, |gets| gets.count);
     if report.misses * 10 > gets {
-        note("note: more than a tenth of the reads found nothing; --preload writes all keys first");
+        note("note: more than 10% of reads found no key; pass --preload to write all keys first");
     }
     Ok(())
 }
@@ -218,20 +218,20 @@ fn print(
 fn parse_rate(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(rate) if rate > 0.0 && rate <= 1e7 => Ok(rate),
-        _ => Err("a rate is a number of operations per second up to ten million".to_owned()),
+        _ => Err("expected operations per second, above 0 and at most 10000000".to_owned()),
     }
 }
 
 fn parse_share(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(share) if (0.0..=1.0).contains(&share) => Ok(share),
-        _ => Err("a share is a number from 0 to 1".to_owned()),
+        _ => Err("expected a number from 0 to 1".to_owned()),
     }
 }
 
 fn parse_value_bytes(text: &str) -> Result<usize, String> {
     match text.parse::<usize>() {
         Ok(bytes) if bytes <= VALUE_BYTES_MAX_CAP => Ok(bytes),
-        _ => Err(format!("a value has 0 to {VALUE_BYTES_MAX_CAP} bytes")),
+        _ => Err(format!("expected a size from 0 to {VALUE_BYTES_MAX_CAP} bytes")),
     }
 }

@@ -19,10 +19,10 @@ use crate::output::{self, Format, note};
 /// Whether the change is applied at once.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct When {
-    /// Apply the plan at once, after confirmation, and follow it until the new ring is in use.
+    /// Apply the change immediately, after confirmation, and wait until the new ring is in use.
     #[arg(long)]
     now: bool,
-    /// With --now: wait until the grace period has ended and old copies are deleted.
+    /// With --now, also wait until the grace period has ended and the old replicas are deleted.
     #[arg(long, requires = "now")]
     wait: bool,
     /// Skip the confirmation prompt; required with --now when there is no terminal.
@@ -144,8 +144,9 @@ async fn apply_now(
 /// Discards what was staged for a plan that did not start, and says what became of it.
 async fn unstage(client: &Client, draft: &DraftAnswer, failure: Failure) -> Failure {
     if failure.exit == Exit::Unknown {
-        return failure
-            .with_hint("`kvctl migrate ls` and `kvctl plan show` tell whether it started");
+        return failure.with_hint(
+            "check `kvctl migrate ls` and `kvctl plan show` to see whether the plan started",
+        );
     }
     // Only what was shown is discarded, nothing that others have staged since.
     let is_unstaged = match client.ask::<DraftAnswer>(PLAN_PATH).await {

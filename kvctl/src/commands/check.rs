@@ -81,10 +81,12 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
                     Verdict::Warn => output::alarming("WARN"),
                     Verdict::Fail => output::alarming("FAIL"),
                 };
-                vec![verdict, Cell::new(line.check), Cell::new(&line.detail)]
+                // The JSON names are stable; the table uses the manual's word.
+                let check = line.check.replace("copies", "replicas");
+                vec![verdict, Cell::new(check), Cell::new(&line.detail)]
             };
             let rows = lines.iter().map(row).collect();
-            output::text(&output::sentence_table(&["verdict", "check", "detail"], rows))?;
+            output::text(&output::sentence_table(&["result", "check", "detail"], rows))?;
         }
     }
     let message = match failed {
@@ -130,7 +132,7 @@ fn answers(status: &ClusterStatus) -> impl Iterator<Item = (&NodeStatus, &NodeIn
 fn partitions(status: &ClusterStatus) -> Line {
     let (all, lost) = (status.partitions, status.availability.partitions_without_leader);
     let stuck = &status.availability.without_majority;
-    let mut text = format!("{lost} of {all} have no leader: unavailable");
+    let mut text = format!("{lost} of {all} have no leader and are unavailable");
     if !stuck.is_empty() {
         let first: Vec<String> =
             stuck.iter().take(PARTITIONS_NAMED_MAX).map(ToString::to_string).collect();
@@ -147,12 +149,12 @@ fn membership(status: &ClusterStatus) -> Line {
     let voters = &status.group0.voters;
     let is_up = |name: &&NodeName| answers(status).any(|(node, _)| node.name == **name);
     let (up, all) = (voters.iter().filter(is_up).count(), voters.len());
-    let complaint = format!("cannot change: {} of its {all} voters are down", all - up);
+    let complaint = format!("changes are blocked: {} of {all} voters are down", all - up);
     let complaints = match status.availability.can_change_membership {
         true => vec![],
         false => vec![(Verdict::Fail, complaint)],
     };
-    Line::new("membership", &complaints, "can change")
+    Line::new("membership", &complaints, "accepts changes")
 }
 
 fn nodes(status: &ClusterStatus) -> Line {
@@ -164,10 +166,10 @@ fn nodes(status: &ClusterStatus) -> Line {
         // Who is down and leaves already, or holds nothing, is nobody's emergency.
         match (&node.info, node.health) {
             (None, _) if node.state == NodeState::Draining => {
-                complaints.push((Verdict::Warn, format!("{name} is down and leaves the cluster")));
+                complaints.push((Verdict::Warn, format!("{name} is down while draining")));
             }
             (None, _) if node.stage == NodeStage::Replacement => {
-                let detail = format!("the new {name}, which is to replace the dead one, is down");
+                let detail = format!("the replacement for {name} is down");
                 complaints.push((Verdict::Warn, detail));
             }
             // It has registered a moment ago and was not reached yet.
@@ -179,7 +181,7 @@ fn nodes(status: &ClusterStatus) -> Line {
             (Some(_), Health::Suspect | Health::Down)
                 if status.availability.can_change_membership =>
             {
-                complaints.push((Verdict::Warn, format!("{name} misses heartbeats")));
+                complaints.push((Verdict::Warn, format!("{name} is missing heartbeats")));
             }
             (Some(_), Health::Up | Health::Suspect | Health::Down) => {}
         }
@@ -249,7 +251,7 @@ fn replicas(status: &ClusterStatus, ring: &Ring, told: &Migrations) -> Line {
         let missing: Vec<_> = owned(ring, node.id).difference(&held).copied().collect();
         if !missing.is_empty() {
             let (name, count) = (&node.name, missing.len());
-            let detail = format!("{name} does not vote in {count} of its partitions");
+            let detail = format!("{name} is not a voter in {count} of its partitions");
             complaints.push((verdict, format!("{detail} ({})", named(&missing))));
         }
     }
@@ -257,12 +259,16 @@ fn replicas(status: &ClusterStatus, ring: &Ring, told: &Migrations) -> Line {
     let under_replicated = status.availability.partitions_under_replicated;
     if copies < usize::from(status.replication_factor) {
         let wanted = status.replication_factor;
-        complaints.push((Verdict::Warn, format!("{copies} of {wanted} copies: too few nodes")));
+        complaints.push((Verdict::Warn, format!("{copies} of {wanted} replicas: too few nodes")));
     } else if complaints.iter().all(|(it, _)| *it == Verdict::Pass) && under_replicated > 0 {
         let detail = format!("{under_replicated} partitions are under-replicated");
         complaints.push((Verdict::Warn, format!("{detail}{}", catching_up(status))));
     }
-    Line::new("copies", &complaints, format!("{copies} of each partition, where the ring has them"))
+    Line::new(
+        "copies",
+        &complaints,
+        format!("{copies} per partition, placed according to the ring"),
+    )
 }
 
 /// The partitions that a plan copies to a node and that the ring does not give it yet.
@@ -288,13 +294,13 @@ fn old_copies(status: &ClusterStatus, ring: &Ring, told: &Migrations) -> Line {
         old += extra.len() - arrives;
         if !extra.is_empty() && is_settled {
             let (name, count) = (&node.name, extra.len());
-            let detail = format!("{name} holds {count} that no plan needs ({})", named(&extra));
+            let detail = format!("{name} has {count} that no plan needs ({})", named(&extra));
             complaints.push((Verdict::Fail, detail));
         }
     }
     let fine = match (old, new) {
         (0, 0) => "none".to_owned(),
-        (0, new) => format!("none; new copies under way: {new}"),
+        (0, new) => format!("none; new replicas in progress: {new}"),
         (old, _) => format!("{old}, kept until their plan is finished"),
     };
     Line::new("old copies", &complaints, fine)
@@ -304,8 +310,8 @@ fn zones(status: &ClusterStatus, ring: &Ring) -> Line {
     let redundancy = &status.redundancy;
     let (achieved, copies) = (redundancy.zones_achieved_min, status.replication_factor);
     let detail = match ring.owners_per_partition() {
-        1 => "one copy of each partition, in one zone".to_owned(),
-        copies => format!("{copies} copies of each partition, in {}", zones_achieved(redundancy)),
+        1 => "one replica per partition, in one zone".to_owned(),
+        copies => format!("{copies} replicas per partition, in {}", zones_achieved(redundancy)),
     };
     let complaint = match achieved {
         _ if achieved < redundancy.zones_possible => Some(Verdict::Fail),
@@ -335,7 +341,7 @@ fn plans(status: &ClusterStatus, told: &Migrations) -> Line {
         let blocked = blocked.len() - old_copies - in_step(MoveStage::Serving);
         if old_copies > 0 {
             let detail = format!(
-                "plan {id} cannot delete its old copies yet ({old_copies}): `kvctl migrate why`"
+                "plan {id} cannot delete its old replicas yet ({old_copies}): `kvctl migrate why`"
             );
             complaints.push((Verdict::Warn, detail));
         }
@@ -346,22 +352,24 @@ fn plans(status: &ClusterStatus, told: &Migrations) -> Line {
             let detail = format!("plan {id} is paused: `kvctl migrate resume`");
             complaints.push((paused, detail));
         } else if plan.phase == PlanPhase::Moving && plan.copies_paused {
-            let detail = format!("copies of plan {id} are paused: `kvctl migrate throttle`");
+            let detail = format!("transfers of plan {id} are paused: `kvctl migrate throttle`");
             complaints.push((paused, detail));
         }
         under_way.push(match (plan.phase, plan.grace_ends_at) {
-            (PlanPhase::Moving, _) => format!("plan {id} copies"),
+            (PlanPhase::Moving, _) => format!("plan {id} is transferring data"),
             (PlanPhase::Published, Some(at)) => {
-                format!("plan {id} serves, old copies stay until {}", output::utc(at))
+                format!("plan {id} is in effect, old replicas are kept until {}", output::utc(at))
             }
-            (PlanPhase::Aborted, _) => format!("plan {id} was given up and deletes its copies"),
+            (PlanPhase::Aborted, _) => {
+                format!("plan {id} was aborted and is deleting its new replicas")
+            }
             (PlanPhase::Published | PlanPhase::Finished, _) => {
-                format!("plan {id} is being finished")
+                format!("plan {id} is finishing")
             }
         });
     }
     let fine = match under_way.is_empty() {
-        true => "none under way".to_owned(),
+        true => "none in progress".to_owned(),
         false => under_way.join("; "),
     };
     Line::new("plans", &complaints, fine)
@@ -388,18 +396,24 @@ fn digests(told: &Migrations) -> Line {
             let swapped =
                 moved.stage == MoveStage::Done && moved.lose.is_some() && moved.gain.is_some();
             if swapped && moved.after_swap.is_none() && !spoken_for.contains(&moved.partition) {
-                let detail = format!("partition {} of plan {}", moved.partition, plan.id);
+                let detail = format!(
+                    "partition {} was not verified after plan {}",
+                    moved.partition, plan.id
+                );
                 complaints.push((Verdict::Fail, detail));
             }
         }
         spoken_for.extend(plan.moves.iter().map(|it| it.partition));
     }
     let fine = match (compared, left) {
-        (0, 0) => "no copies have moved yet".to_owned(),
-        (compared, 0) => format!("all copies agreed after {}", count(compared, "move")),
-        (0, left) => format!("{} not compared yet", count(left, "move")),
+        (0, 0) => "no replicas have moved yet".to_owned(),
+        (compared, 0) => format!("all replicas matched after {}", count(compared, "move")),
+        (0, left) => format!("{} not verified yet", count(left, "move")),
         (compared, left) => {
-            format!("all copies agreed after {}; {left} not compared yet", count(compared, "move"))
+            format!(
+                "all replicas matched after {}; {left} not verified yet",
+                count(compared, "move")
+            )
         }
     };
     Line::new("digests", &complaints, fine)
@@ -415,7 +429,7 @@ fn disks(status: &ClusterStatus) -> Line {
             complaints.push((Verdict::Fail, format!("{name} is full: {} free", bytes(free))));
         } else if info.disk_total > 0 {
             if percent < DISK_FREE_PERCENT_MIN {
-                let detail = format!("{name} has {} free, {percent} %", bytes(free));
+                let detail = format!("{name} has only {} free ({percent}%)", bytes(free));
                 complaints.push((Verdict::Warn, detail));
             }
             least = Some(least.unwrap_or(u64::MAX).min(free));
@@ -448,7 +462,7 @@ fn clocks(status: &ClusterStatus) -> Line {
 /// How many nodes a statement is about, if it is not about all.
 fn on_those_that_answer(status: &ClusterStatus) -> String {
     match (answers(status).count(), status.nodes.len()) {
-        (heard, all) if heard < all => format!(", on the {heard} of {all} nodes that answer"),
+        (heard, all) if heard < all => format!(", on the {heard} of {all} nodes that responded"),
         _ => String::new(),
     }
 }

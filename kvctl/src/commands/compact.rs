@@ -22,7 +22,7 @@ const SILENT_TIMEOUTS_MAX: u32 = 2;
 /// Arguments of `compact`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The nodes to compact, all at the same time [default: all nodes].
+    /// Nodes to compact, in parallel [default: all nodes].
     #[arg(value_name = "NODE")]
     nodes: Vec<NodeName>,
     /// Show the last requested compaction of each node, without starting one.
@@ -41,9 +41,11 @@ pub async fn run(globals: &Globals, Args { nodes, status }: Args) -> Result<(), 
         let started = client.start_compaction(&CompactionRequest { nodes }).await?;
         let silence_max = globals.timeout.saturating_mul(SILENT_TIMEOUTS_MAX);
         let followed = follow(&client, started, silence_max).await;
-        followed.map_err(|failure| failure.with_hint(format!("the nodes continue; {STATUS_HINT}")))
+        followed.map_err(|failure| {
+            failure.with_hint(format!("compaction continues on the nodes; {STATUS_HINT}"))
+        })
     };
-    let left = || Failure::interrupted("the nodes continue").with_hint(STATUS_HINT);
+    let left = || Failure::interrupted("compaction continues on the nodes").with_hint(STATUS_HINT);
     let ended = unless_interrupted(work, left).await?;
     print(globals, &ended)?;
     check_finished(&ended)

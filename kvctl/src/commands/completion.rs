@@ -8,7 +8,7 @@ use crate::output;
 /// Arguments of `completion`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The shell.
+    /// Shell to generate the script for.
     shell: Shell,
 }
 

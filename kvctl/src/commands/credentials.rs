@@ -18,15 +18,15 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Make the credentials of a new cluster.
+    /// Create a CA, an admin token and node certificates for a new cluster.
     Init {
         #[command(flatten)]
         place: Place,
-        /// A node, as NAME=HOST[:PORT][,HOST...]; once for each.
+        /// A node, as NAME=HOST[:PORT][,HOST...]; repeat for each node.
         #[arg(long = "node", required = true, value_name = "NAME=HOST")]
         nodes: Vec<NodeSpec>,
     },
-    /// Make the credentials of one more node.
+    /// Create credentials for an additional node.
     Add {
         #[command(flatten)]
         place: Place,
@@ -34,18 +34,22 @@ enum Command {
         #[arg(value_name = "NAME=HOST")]
         node: NodeSpec,
     },
-    /// Make new certificates, or replace the authority that they come from.
+    /// Renew node certificates, or rotate the CA.
     Renew {
         #[command(flatten)]
         place: Place,
-        /// Names of nodes [default: all].
+        /// Nodes whose certificates to renew [default: all nodes].
         #[arg(value_name = "NAME")]
         names: Vec<NodeName>,
-        /// Make a new authority, and trust it beside the old one.
-        #[arg(long, conflicts_with_all = ["names", "retire_authority"])]
+        /// Create a new CA and trust it alongside the old CA.
+        #[arg(
+            long = "new-ca",
+            alias = "new-authority",
+            conflicts_with_all = ["names", "retire_authority"]
+        )]
         new_authority: bool,
-        /// Trust the newest authority alone.
-        #[arg(long, conflicts_with = "names")]
+        /// Stop trusting all CAs except the newest.
+        #[arg(long = "retire-ca", alias = "retire-authority", conflicts_with = "names")]
         retire_authority: bool,
     },
 }
@@ -53,7 +57,7 @@ enum Command {
 /// Where the credentials are.
 #[derive(Debug, clap::Args)]
 struct Place {
-    /// Directory of the credentials [default: that of --credentials, or ./creds].
+    /// Credentials directory [default: the value of --credentials, or ./creds].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
@@ -72,8 +76,9 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
             let made = Credentials::create(&dir, &nodes)?;
             let dir = dir.display();
             note(&format!(
-                "Copy {dir}/NAME to node NAME, and start it with `kvnode --name NAME --credentials FOLDER`. Then: kvctl \
-                 --credentials {dir} init\n{dir}/ca.key and {dir}/admin.token open everything: keep them off the nodes."
+                "Copy {dir}/NAME to node NAME, and start the node with `kvnode --name NAME \
+                 --credentials DIR`. Then run: kvctl --credentials {dir} init\n{dir}/ca.key and \
+                 {dir}/admin.token grant full access: do not copy them to the nodes."
             ));
             print_endpoints(&made)
         }
@@ -84,23 +89,21 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
         }
         Command::Renew { place, names, new_authority, retire_authority } => {
             let credentials = Credentials::at(&place.path(globals));
-            let copy = "copy each folder to its node, which takes it into use within ten seconds";
+            let copy = "copy each directory to its node, which reloads it within ten seconds";
             if new_authority {
                 credentials.add_authority()?;
                 note(&format!(
-                    "The new authority is trusted beside the old one: {copy}, and give clients the new ca.crt. Then: kvctl \
-                     credentials renew"
+                    "Created a new CA, trusted alongside the old CA. Now {copy}, and give \
+                     clients the new ca.crt. Then run: kvctl credentials renew"
                 ));
             } else if retire_authority {
                 credentials.retire_authorities()?;
-                note(&format!(
-                    "Certificates of earlier authorities are refused from now on: {copy}."
-                ));
+                note(&format!("Retired the old CAs. To reject their certificates, {copy}."));
             } else {
                 let renewed = credentials.renew(&names)?;
                 let names: Vec<&str> = renewed.iter().map(|name| name.as_str()).collect();
                 output::text(&format!("{}\n", names.join(" ")))?;
-                note(&format!("There are new certificates: {copy}."));
+                note(&format!("Renewed the certificates. Now {copy}."));
             }
             Ok(())
         }

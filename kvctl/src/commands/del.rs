@@ -36,16 +36,16 @@ pub struct Args {
     /// The key.
     #[arg(required_unless_present_any = ["prefix", "all"])]
     key: Option<OsString>,
-    /// KEY is given in base64url without padding.
+    /// Decode KEY as unpadded base64url.
     #[arg(long)]
     key_base64: bool,
-    /// Delete only if the key has this version, or with * if it exists.
+    /// Delete only if the key has this version; * matches any existing version.
     #[arg(long, value_name = "VERSION", value_parser = parse_if_version)]
     if_version: Option<Precondition>,
-    /// Delete all keys with this prefix. A key that is written after it was listed is kept.
+    /// Delete all keys with this prefix. Keys that are written during the deletion may remain.
     #[arg(long, conflicts_with_all = ["key", "key_base64", "if_version"])]
     prefix: Option<OsString>,
-    /// Delete all keys in the cluster. A key that is written after it was listed is kept.
+    /// Delete all keys in the cluster. Keys that are written during the deletion may remain.
     #[arg(long, conflicts_with_all = ["key", "key_base64", "if_version", "prefix"])]
     all: bool,
     /// Skip the confirmation prompt of --prefix and --all; required when there is no terminal.
@@ -108,7 +108,7 @@ async fn delete_many(globals: &Globals, prefix: Bytes, is_confirmed: bool) -> Re
         Format::Table => {
             let kept = match kept {
                 0 => String::new(),
-                kept => format!("; {kept} had changed meanwhile and were left alone"),
+                kept => format!("; kept {kept} that were modified concurrently"),
             };
             output::note(&format!("deleted {deleted} keys{kept}"));
             Ok(())
@@ -196,6 +196,6 @@ fn is_temporary(problem: &Problem) -> bool {
 
 /// Says what was deleted before a failure.
 fn after(deleted: u64, failure: Failure) -> Failure {
-    let message = format!("{deleted} keys were deleted; then: {}", failure.message);
+    let message = format!("stopped after deleting {deleted} keys: {}", failure.message);
     Failure { message, ..failure }
 }

@@ -22,15 +22,15 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Start a cluster, or restart the one in the directory, and run it until ctrl-c.
+    /// Start a local cluster, or restart the cluster in --dir, and run until Ctrl-C.
     Up(Up),
-    /// Start a stopped node; it keeps running when kvctl ends.
+    /// Start a stopped node in the background.
     Start {
         /// Name of the node.
         name: String,
         #[command(flatten)]
         place: Place,
-        /// Path of the kvnode program [default: next to kvctl, then in PATH].
+        /// Path to the kvnode binary [default: next to kvctl, then in PATH].
         #[arg(long, value_name = "PATH")]
         kvnode: Option<PathBuf>,
     },
@@ -43,12 +43,12 @@ enum Command {
     },
     /// Start another node, which registers as a spare.
     Add {
-        /// Zone of the node [default: the next one in turn].
+        /// Zone of the node [default: assigned round-robin].
         #[arg(long)]
         zone: Option<String>,
         #[command(flatten)]
         place: Place,
-        /// Path of the kvnode program [default: next to kvctl, then in PATH].
+        /// Path to the kvnode binary [default: next to kvctl, then in PATH].
         #[arg(long, value_name = "PATH")]
         kvnode: Option<PathBuf>,
     },
@@ -70,18 +70,21 @@ struct Up {
     /// Number of zones [default: 3].
     #[arg(long)]
     zones: Option<usize>,
-    /// Client port of the first node [default: 7400].
+    /// Client port of the first node; each further node adds 10 [default: 7400].
     #[arg(long)]
     port: Option<u16>,
     /// Number of partitions, a power of two [default: 256].
     #[arg(long, value_parser = parse_partitions)]
     partitions: Option<u32>,
-    /// Make certificates and a token, and take encrypted connections only.
+    /// Create certificates and an admin token, and require TLS.
     #[arg(long)]
     secure: bool,
+    /// Serve the Redis protocol on each node, at its client port plus 2.
+    #[arg(long)]
+    redis: bool,
     #[command(flatten)]
     place: Place,
-    /// Path of the kvnode program [default: next to kvctl, then in PATH].
+    /// Path to the kvnode binary [default: next to kvctl, then in PATH].
     #[arg(long, value_name = "PATH")]
     kvnode: Option<PathBuf>,
     /// Additional arguments for each kvnode.
@@ -103,8 +106,9 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
                 let pid = running.pid.as_raw_nonzero().get();
                 let soon = Instant::now() + wait::PROBE_TIMEOUT;
                 if wait::until_ok(&layout, node, "/livez", soon).await.is_err() {
-                    let message = format!("{name} is running, pid {pid}, but does not answer");
-                    let hint = format!("kvctl dev stop {name}, then start it again");
+                    let message = format!("{name} is running (pid {pid}) but not responding");
+                    let hint =
+                        format!("run `kvctl dev stop {name}`, then `kvctl dev start {name}`");
                     return Err(Failure::new(Exit::Unreachable, message).with_hint(hint));
                 }
                 note(&format!("{name} is already running, pid {pid}"));
@@ -113,7 +117,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             let child = process::start(&layout, &manifest, node, &program).await?;
             let pid = until_alive(&layout, node, child).await?;
             if !wait::until_up(&layout, node).await && process::find(&layout, &name).is_none() {
-                return Err(process::ended_early(&layout, &name, "soon after its start"));
+                return Err(process::ended_early(&layout, &name, "shortly after startup"));
             }
             print_node(globals.output, &layout, node, pid)
         }
@@ -128,7 +132,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             wait::stop(&layout, std::slice::from_ref(&name), std::future::pending()).await;
             match process::find(&layout, &name) {
                 None => Ok(()),
-                Some(_) => Err(Failure::new(Exit::CheckFailed, format!("{name} does not stop"))),
+                Some(_) => Err(Failure::new(Exit::CheckFailed, format!("{name} did not stop"))),
             }
         }
         Command::Add { zone, place, kvnode } => {
@@ -160,9 +164,9 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
                 true => {
                     format!("{name} is a spare node; run `kvctl join {name}` to add it to the ring")
                 }
-                false => format!(
-                    "{name} has not registered with the cluster yet; `kvctl node ls` shows when it has"
-                ),
+                false => {
+                    format!("{name} has not registered with the cluster yet; check `kvctl node ls`")
+                }
             });
             print_node(globals.output, &layout, &node, pid)
         }
@@ -177,8 +181,17 @@ async fn run_up(globals: &Globals, args: Up) -> Result<(), Failure> {
         Some(mut manifest) => {
             refuse_other_shape(&manifest, &args)?;
             if args.secure && layout.security().is_none() {
-                let message =
-                    format!("the cluster in {} was made without --secure", layout.root().display());
+                let message = format!(
+                    "the cluster in {} was created without --secure",
+                    layout.root().display()
+                );
+                return Err(Failure::usage(message).with_hint("use another --dir"));
+            }
+            if args.redis && !manifest.redis {
+                let message = format!(
+                    "the cluster in {} was created without --redis",
+                    layout.root().display()
+                );
                 return Err(Failure::usage(message).with_hint("use another --dir"));
             }
             if !args.node_arguments.is_empty() {
@@ -193,6 +206,7 @@ async fn run_up(globals: &Globals, args: Up) -> Result<(), Failure> {
                 zones: args.zones.unwrap_or(3),
                 port: args.port.unwrap_or(7400),
                 partitions: args.partitions.unwrap_or(256),
+                redis: args.redis,
             };
             let manifest = Manifest::new(&shape, args.node_arguments)?;
             if args.secure && layout.security().is_none() {
@@ -222,8 +236,8 @@ fn refuse_other_shape(manifest: &Manifest, args: &Up) -> Result<(), Failure> {
         return Ok(());
     }
     let place = args.place.dir.display();
-    let message = format!("the cluster in {place} was made with {}", differences.join(" and "));
-    Err(Failure::usage(message).with_hint("leave the flags out, or use another --dir"))
+    let message = format!("the cluster in {place} was created with {}", differences.join(" and "));
+    Err(Failure::usage(message).with_hint("omit these flags, or use another --dir"))
 }
 
 /// Waits until a started node answers, or says why it ended; its pid.
@@ -244,7 +258,8 @@ async fn until_alive(layout: &Layout, node: &DevNode, mut child: Child) -> Resul
         alive = wait::until_ok(layout, node, "/livez", deadline) => match alive {
             Ok(()) => Ok(pid),
             Err(seen) => {
-                let message = format!("{} runs but does not answer; last seen: {seen}", node.name);
+                let message =
+                    format!("{} is running but not responding; last error: {seen}", node.name);
                 let hint = format!("see {}", layout.log_file(&node.name).display());
                 Err(Failure::new(Exit::Unreachable, message).with_hint(hint))
             }
@@ -255,13 +270,22 @@ async fn until_alive(layout: &Layout, node: &DevNode, mut child: Child) -> Resul
 fn print_node(format: Format, layout: &Layout, node: &DevNode, pid: u32) -> Result<(), Failure> {
     let (name, zone, address) = (&node.name, &node.zone, node.client_address());
     match format {
-        Format::Json => output::json(&json!({
-            "name": name,
-            "zone": zone,
-            "client_address": address,
-            "peer_address": node.peer_address(),
-            "pid": pid,
-        })),
-        Format::Table => output::text(&format!("{name} {zone} {} pid {pid}\n", layout.url(node))),
+        Format::Json => {
+            let mut document = json!({
+                "name": name,
+                "zone": zone,
+                "client_address": address,
+                "peer_address": node.peer_address(),
+                "pid": pid,
+            });
+            if let Some(address) = node.redis_address() {
+                document["redis_address"] = address.into();
+            }
+            output::json(&document)
+        }
+        Format::Table => {
+            let redis = node.redis_address().map(|it| format!(" redis {it}")).unwrap_or_default();
+            output::text(&format!("{name} {zone} {} pid {pid}{redis}\n", layout.url(node)))
+        }
     }
 }

@@ -27,12 +27,13 @@ const SYNC_EVERY: u64 = 100_000;
 /// Arguments of `export`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// File to write, or - for standard output. An export that was interrupted goes on where it was.
+    /// Output file, or - for standard output. Run the command again to resume an interrupted export
+    /// to a file.
     file: PathBuf,
-    /// Only keys that begin with this.
+    /// Export only keys with this prefix.
     #[arg(default_value = "")]
     prefix: OsString,
-    /// Leave out partitions that are unavailable, and name them. Such an export cannot be resumed.
+    /// Skip and report unavailable partitions. A partial export cannot be resumed.
     #[arg(long)]
     partial: bool,
 }
@@ -105,8 +106,10 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
     let path = &args.file;
     if path.exists() {
-        let message = format!("{} exists already", path.display());
-        return Err(Failure::usage(message).with_hint("name another file, or delete this one"));
+        let message = format!("{} already exists", path.display());
+        return Err(
+            Failure::usage(message).with_hint("specify another file, or delete the existing file")
+        );
     }
     let ring = globals.client().ring().await?.snapshot;
     // An export that has skipped partitions must not be continued as a complete one.
@@ -114,11 +117,11 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let partial = partial_path(path, &kind, &prefix);
     let failed = |error: io::Error| {
         Failure::new(Exit::CheckFailed, format!("cannot write {}: {error}", partial.display()))
-            .with_hint("run it again to go on")
+            .with_hint("run the same command again to resume")
     };
     let file = OpenOptions::new().create(true).append(true).open(&partial).map_err(failed)?;
     if let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
-        let message = format!("another export writes to {}", path.display());
+        let message = format!("another export is writing to {}", path.display());
         return Err(Failure::new(Exit::Conflict, message));
     }
     if args.partial {
@@ -127,7 +130,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
     let after = last_key(&partial).map_err(failed)?;
     if after.is_some() {
-        output::note("going on after the last key that was exported");
+        output::note("resuming after the last exported key");
     }
     let mut file = BufWriter::with_capacity(1 << 20, file);
     let write = |line: &str, number: u64| -> io::Result<()> {
@@ -144,8 +147,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Some(ring.partition_bits()),
     );
     let left = || {
-        Failure::interrupted("not all keys are exported")
-            .with_hint("the same command goes on where it was")
+        Failure::interrupted("the export is incomplete")
+            .with_hint("run the same command again to resume")
     };
     let count = unless_interrupted(lines, left).await?.map_err(failed)?;
     file.into_inner()

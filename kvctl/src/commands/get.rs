@@ -16,13 +16,14 @@ use crate::output::{self, Format};
 pub struct Args {
     /// The key.
     key: OsString,
-    /// KEY is given in base64url without padding.
+    /// Decode KEY as unpadded base64url.
     #[arg(long)]
     key_base64: bool,
-    /// linearizable: the latest value; stale: what any replica has, possibly older.
+    /// Read consistency: linearizable (the latest value) or stale (from any replica, possibly
+    /// outdated).
     #[arg(long, default_value = "linearizable", value_parser = parse_consistency)]
     consistency: Consistency,
-    /// Print nothing if the key still has this version, or with * if it exists.
+    /// Print nothing if the key still has this version; * matches any existing version.
     #[arg(long, value_name = "VERSION", value_parser = parse_known)]
     if_none_match: Option<ReadCondition>,
 }
@@ -90,14 +91,14 @@ fn document<'a>(key: &[u8], value: &'a Value) -> Document<'a> {
 
 /// Parses a consistency level by name.
 pub fn parse_consistency(text: &str) -> Result<Consistency, String> {
-    Consistency::parse(text).ok_or_else(|| "linearizable or stale".to_owned())
+    Consistency::parse(text).ok_or_else(|| "expected linearizable or stale".to_owned())
 }
 
 fn parse_known(text: &str) -> Result<ReadCondition, String> {
     match (text, parse_version(text)) {
         ("*", _) => Ok(ReadCondition::NotExists),
         (_, Some(version)) => Ok(ReadCondition::NotVersion(version)),
-        (_, None) => Err("give a version or *".to_owned()),
+        (_, None) => Err("expected a version number or *".to_owned()),
     }
 }
 

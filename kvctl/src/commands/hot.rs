@@ -10,7 +10,7 @@ use crate::output::{self, Format};
 /// Arguments of `hot`.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Args {
-    /// Number of keys of each kind.
+    /// Number of keys to show in each table.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u8).range(1..=100))]
     limit: u8,
 }
@@ -20,7 +20,7 @@ pub async fn run(globals: &Globals, Args { limit }: Args) -> Result<(), Failure>
     let found: HotKeys = globals.client().ask(&format!("{HOT_KEYS_PATH}?limit={limit}")).await?;
     if !found.silent.is_empty() {
         output::note(&format!(
-            "no answer from {}: what they served is missing",
+            "no response from {}: their traffic is not included",
             found.silent.join(", ")
         ));
     }

@@ -25,9 +25,9 @@ const BATCH_BYTES: usize = 2 << 20;
 /// Arguments of `import`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// File as `kvctl export` writes it, or - for standard input. Keys that exist are overwritten.
+    /// File written by `kvctl export`, or - for standard input. Existing keys are overwritten.
     file: PathBuf,
-    /// Begin with this line, to go on after an interruption.
+    /// Line number to start from, to resume an interrupted import.
     #[arg(
         long,
         value_name = "NUMBER",
@@ -67,7 +67,7 @@ pub async fn run(globals: &Globals, Args { file, from_line }: Args) -> Result<()
                     Parsed::Put(op) => ops.push(*op),
                     Parsed::Expired => expired += 1,
                     Parsed::Marker => output::note(&format!(
-                        "line {number} is the marker of a restore or mirror, and is skipped"
+                        "skipping line {number}: it is a restore or mirror marker"
                     )),
                 }
             }
@@ -77,11 +77,11 @@ pub async fn run(globals: &Globals, Args { file, from_line }: Args) -> Result<()
         }
         Ok(())
     };
-    let left = || Failure::interrupted("not all keys are imported");
+    let left = || Failure::interrupted("the import is incomplete");
     unless_interrupted(work, left).await.map_err(|failure| go_on(done.get(), failure))?;
     let left_out = match expired {
         0 => String::new(),
-        expired => format!("; {} had expired", output::count(expired, "key")),
+        expired => format!("; skipped {} that had expired", output::count(expired, "key")),
     };
     output::note(&format!("{name} imported{left_out}"));
     Ok(())
@@ -123,7 +123,7 @@ fn go_on(done: u64, failure: Failure) -> Failure {
     match done {
         0 => failure,
         done => failure
-            .with_hint(format!("{done} lines are imported: go on with --from-line {}", done + 1)),
+            .with_hint(format!("{done} lines were imported; resume with --from-line {}", done + 1)),
     }
 }
 
@@ -135,9 +135,9 @@ enum Parsed {
 
 fn parse(line: &str) -> Result<Parsed, String> {
     let line: Line = serde_json::from_str(line).map_err(|error| error.to_string())?;
-    let key = line.key_bytes().ok_or("it has neither `key` nor `key_b64`")?;
+    let key = line.key_bytes().ok_or("missing `key` or `key_b64`")?;
     kvapi::paths::decode_key64(&encode_key64(&key)).map_err(|error| error.to_string())?;
-    let value = line.value_bytes().ok_or("it has neither `value` nor `value_b64`")?;
+    let value = line.value_bytes().ok_or("missing `value` or `value_b64`")?;
     if is_marker(&key) {
         return Ok(Parsed::Marker);
     }

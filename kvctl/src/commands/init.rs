@@ -17,22 +17,27 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Arguments of `init`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Peer addresses of the initial nodes [default: the nodes at --endpoints].
-    #[arg(long, value_delimiter = ',', value_name = "ADDRESSES")]
+    /// Comma-separated peer addresses of the initial nodes [default: the nodes at --endpoints].
+    #[arg(
+        long = "initial-nodes",
+        alias = "founders",
+        value_delimiter = ',',
+        value_name = "ADDRESSES"
+    )]
     founders: Vec<String>,
     /// Number of partitions, a power of two; cannot be changed later.
     #[arg(long, default_value_t = 256, value_parser = parse_partitions)]
     partitions: u32,
-    /// Number of copies of each partition.
+    /// Number of replicas per partition.
     #[arg(long, default_value_t = 3)]
     replication_factor: u8,
-    /// Tokens per node; only used with --policy random.
+    /// Virtual nodes (vnodes) per unit of node weight; used only with --policy random.
     #[arg(long, default_value_t = 128)]
     vnodes_per_node: u32,
-    /// How partitions are distributed over nodes: balanced or random.
+    /// Placement policy: balanced or random.
     #[arg(long, default_value = "balanced", value_parser = parse_policy)]
     policy: TokenPolicy,
-    /// Succeed and change nothing if the nodes belong to a cluster already.
+    /// Succeed without changes if the nodes already belong to a cluster.
     #[arg(long)]
     if_needed: bool,
     /// Skip the confirmation prompt.
@@ -51,8 +56,9 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         let count = founders.len();
         let wanted = args.replication_factor;
         let warning = format!(
-            "Only {count} of the {wanted} nodes that {wanted} copies need: list all initial nodes with \
-             --endpoints or --founders, or join more later."
+            "A replication factor of {wanted} needs {wanted} nodes, but the cluster starts with \
+             {count}. List all initial nodes with --endpoints or --initial-nodes, or join more \
+             nodes later."
         );
         output::confirm_if_interactive(&warning, args.yes)?;
     }
@@ -65,15 +71,15 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     };
     let answer = match client.init(&request).await {
         Err(error) if args.if_needed && error.is_already_initialised() => {
-            output::note("the nodes belong to a cluster already: nothing was changed");
+            output::note("the nodes already belong to a cluster; nothing was changed");
             return Ok(());
         }
         answer => answer?,
     };
     if tokio::time::timeout(globals.timeout, until_it_serves(&client)).await.is_err() {
         output::note(
-            "The cluster was created, but not all partitions have a leader yet: `kvctl status` shows when \
-             they do.",
+            "The cluster was created, but some partitions have no leader yet. Check `kvctl \
+             status`.",
         );
     }
     let copies = usize::from(args.replication_factor).min(answer.nodes.len());
@@ -99,7 +105,7 @@ fn check_first_token(globals: &Globals) -> Result<(), Failure> {
     }
     let names: Vec<&str> = nodes.iter().map(|name| name.as_str()).collect();
     let message = format!(
-        "the credentials of {} name an earlier admin token; no cluster was created",
+        "the credentials of {} refer to a previous admin token; no cluster was created",
         names.join(", ")
     );
     Err(Failure::new(Exit::Conflict, message)
@@ -124,9 +130,10 @@ async fn peers_at(globals: &Globals) -> Result<Vec<String>, Failure> {
     if silent.is_empty() {
         return Ok(peers);
     }
-    let message = format!("no answer from {}; no cluster was created", silent.join(", "));
-    Err(Failure::new(Exit::Unreachable, message)
-        .with_hint("start kvnode there first, or use `kvctl dev up` for a local cluster"))
+    let message = format!("no response from {}; no cluster was created", silent.join(", "));
+    Err(Failure::new(Exit::Unreachable, message).with_hint(
+        "start kvnode at each endpoint first, or run `kvctl dev up` for a local cluster",
+    ))
 }
 
 /// Waits until all partitions have leaders.
@@ -143,7 +150,9 @@ fn zone_warning(redundancy: &RedundancyStatus, copies: usize) -> Option<String> 
     }
     let what = match redundancy.zones_possible {
         1 => "all initial nodes are in one zone: if it fails, all data is unavailable".to_owned(),
-        zones => format!("{copies} copies in {zones} zones: some zone holds more than one copy"),
+        zones => format!(
+            "{copies} replicas in {zones} zones: a zone holds more than one replica of a partition"
+        ),
     };
     Some(format!(
         "WARNING: {what} ({}). Start nodes in other zones and join them",
@@ -153,7 +162,7 @@ fn zone_warning(redundancy: &RedundancyStatus, copies: usize) -> Option<String> 
 
 /// A power of two that a cluster can have.
 pub fn parse_partitions(text: &str) -> Result<u32, String> {
-    let count = text.parse().map_err(|_| "not a number".to_owned())?;
+    let count = text.parse().map_err(|_| "expected a number".to_owned())?;
     let bits = placement::PartitionBits::from_count(count).map_err(|error| error.to_string())?;
     Ok(bits.count())
 }
@@ -163,7 +172,7 @@ pub fn parse_policy(text: &str) -> Result<TokenPolicy, String> {
     match text {
         "balanced" => Ok(TokenPolicy::Balanced),
         "random" => Ok(TokenPolicy::Random),
-        _ => Err("balanced or random".to_owned()),
+        _ => Err("expected balanced or random".to_owned()),
     }
 }
 
@@ -183,7 +192,7 @@ mod tests {
         assert!(one.starts_with("WARNING: all initial nodes are in one zone"), "{one}");
         assert!(one.contains("so it is"), "{one}");
         let two = zone_warning(&achieved(2), 3).expect("a warning");
-        assert!(two.contains("3 copies in 2 zones"), "{two}");
+        assert!(two.contains("3 replicas in 2 zones"), "{two}");
         assert_eq!(zone_warning(&achieved(3), 3), None);
         assert_eq!(zone_warning(&achieved(1), 1), None);
         // A node that does not tell.

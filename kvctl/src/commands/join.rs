@@ -45,7 +45,9 @@ async fn spares(client: &Client) -> Result<Vec<NodeName>, Failure> {
     match spares.is_empty() {
         true => {
             let failure = Failure::new(Exit::NotFound, "no spare node is up");
-            Err(failure.with_hint("start another kvnode, or `kvctl dev add` for a local cluster"))
+            Err(failure.with_hint(
+                "start another kvnode with --seeds, or run `kvctl dev add` for a local cluster",
+            ))
         }
         false => Ok(spares),
     }

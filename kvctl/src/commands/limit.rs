@@ -21,18 +21,18 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// List the limits.
+    /// List rate limits.
     Ls,
-    /// Limit how often the keys with a prefix are used, in the whole cluster.
+    /// Set a cluster-wide rate limit for keys with a prefix.
     Set {
-        /// What the keys begin with; '' for all keys.
+        /// Key prefix; '' matches all keys.
         prefix: OsString,
         #[command(flatten)]
         limit: Limit,
     },
-    /// Remove a limit.
+    /// Remove a rate limit.
     Rm {
-        /// Its prefix.
+        /// Key prefix of the limit to remove.
         prefix: OsString,
     },
 }
@@ -62,7 +62,7 @@ pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failur
         Command::Rm { prefix } => {
             let known: RateLimits = client.ask(RATE_LIMITS_PATH).await?;
             if !known.limits.iter().any(|limit| prefix_of(limit) == prefix.as_bytes()) {
-                let message = format!("there is no limit for `{}`", prefix.display());
+                let message = format!("no rate limit is set for prefix `{}`", prefix.display());
                 return Err(Failure::usage(message).with_hint("kvctl limit ls"));
             }
             set(prefix, None, None).await?

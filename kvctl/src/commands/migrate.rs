@@ -44,22 +44,22 @@ enum Command {
     Watch {
         /// Plan ID [default: the last plan].
         plan: Option<u64>,
-        /// Follow it until the grace period has ended and old copies are deleted.
+        /// Also wait until the grace period has ended and the old replicas are deleted.
         #[arg(long)]
         wait: bool,
     },
-    /// Pause a plan: nothing is copied or published until it is resumed.
+    /// Pause a plan: no data is transferred and no ring is published until you resume it.
     Pause(order::Args),
     /// Resume a paused plan.
     Resume(order::Args),
-    /// Cancel a plan whose ring is not published yet; its copies are deleted.
+    /// Cancel a plan before its ring is published, and delete its new replicas.
     Cancel(order::Args),
-    /// Go back to the ring before a plan; no write is lost.
+    /// Roll back to the previous ring during the grace period; no writes are lost.
     Rollback(order::Args),
-    /// End the grace period of a plan now; its old copies are deleted.
+    /// End a plan's grace period now, and delete the old replicas.
     #[command(alias = "finish")]
     EndGrace(order::Args),
-    /// Show or change how fast data is copied, and the grace period.
+    /// Show or change the transfer limits and the grace period.
     Throttle(throttle::Args),
 }
 

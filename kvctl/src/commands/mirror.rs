@@ -17,14 +17,16 @@ const TIMEOUT_MIN: Duration = Duration::from_secs(10);
 /// credentials, as `kvctl credentials` makes it.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// The cluster to copy: addresses of its nodes, or the folder with its credentials.
+    /// Source cluster: comma-separated node addresses, or its credentials directory.
     from: String,
-    /// The cluster that is to follow it; empty at first, and of any size.
+    /// Destination cluster, in the same form as FROM. It must be empty on the first run, and can
+    /// have any size.
     to: String,
-    /// Once nothing is left to copy, have FROM refuse writes, so that applications can be switched to TO.
+    /// When TO has caught up, make FROM read-only so that you can switch applications to TO.
     #[arg(long)]
     cut_over: bool,
-    /// Continue although FROM was recovered from a lost majority. Writes that FROM has lost are removed from TO too.
+    /// Continue after FROM was recovered from a lost majority. Writes that FROM lost are also
+    /// removed from TO.
     #[arg(long)]
     after_recovery: bool,
     #[command(flatten)]
@@ -75,7 +77,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Format::Json => output::json(&told)?,
         Format::Table => output::text(
             &[
-                entry("cut over", &format!("{to} has everything: switch the applications to it")),
+                entry("cut over", &format!("{to} has all data: switch your applications to it")),
                 entry("read-only", &format!("{from}, until `kvctl read-only off`")),
                 entry("paused", &format!("writes, for {} ms so far", told.paused_ms)),
             ]
@@ -84,10 +86,11 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
     let same = last.compare().await.map_err(|failure| {
         failure.with_hint(format!(
-            "{from} has everything until the cut-over: to go back to it, `kvctl read-only off`"
+            "{from} has all data up to the cutover; to return to it, run `kvctl read-only off` \
+             there"
         ))
     })?;
     let records = output::count(same.records, "record");
-    output::note(&format!("compared: both clusters had the same {records} at the cut-over"));
+    output::note(&format!("compared: both clusters had the same {records} at the cutover"));
     Ok(())
 }

@@ -27,9 +27,10 @@ enum Command {
         /// Name of the node.
         name: String,
     },
-    /// Move leaderships away from a node and keep them away, for instance to restart it.
+    /// Turn maintenance mode on or off. A node in maintenance hands over its leaderships, for
+    /// example before a restart.
     Maintenance {
-        /// `on` or `off`.
+        /// Whether to enter or leave maintenance mode.
         switch: Switch,
         /// Name of the node.
         name: NodeName,
@@ -38,9 +39,9 @@ enum Command {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Switch {
-    /// The node leads nothing while others can.
+    /// Move leaderships to other nodes where possible.
     On,
-    /// The node leads its partitions again.
+    /// Let the node lead partitions again.
     Off,
 }
 
@@ -82,7 +83,7 @@ async fn show(globals: &Globals, name: &str) -> Result<(), Failure> {
     let status = globals.client().status().await?;
     let node = find_node(&status, name)?;
     let Some(info) = &node.info else {
-        let message = format!("{name} at {} does not answer", node.peer_address);
+        let message = format!("{name} at {} is not responding", node.peer_address);
         return Err(Failure::new(Exit::Unreachable, message).with_hint("kvctl status"));
     };
     match globals.output {
@@ -98,7 +99,7 @@ async fn maintain(globals: &Globals, node: NodeName, on: bool) -> Result<(), Fai
         return output::json(&answer);
     }
     match (on, answer.leaders) {
-        (true, 0) => output::text(&format!("{node} is in maintenance and leads nothing\n")),
+        (true, 0) => output::text(&format!("{node} is in maintenance and leads no partitions\n")),
         (true, led) => {
             let led = output::count(led, "partition");
             let message = format!(
@@ -112,7 +113,7 @@ async fn maintain(globals: &Globals, node: NodeName, on: bool) -> Result<(), Fai
 
 fn in_words(info: &NodeInfo) -> String {
     let cluster = info.cluster_id.as_deref().unwrap_or("none");
-    let disk = if info.disk_ok { "ok" } else { "not ok: its last probe was late or failed" };
+    let disk = if info.disk_ok { "ok" } else { "not ok: the last disk probe failed or timed out" };
     let mut text = format!(
         "node         {name} ({id})\n\
          cluster      {cluster}\n\
@@ -120,7 +121,7 @@ fn in_words(info: &NodeInfo) -> String {
          addresses    client {client}, peer {peer}\n\
          stage        {stage}\n\
          view         epoch {epoch}, revision {revision}, confirmed {age} ms ago\n\
-         partitions   {partitions} held, {leaders} led\n\
+         partitions   {partitions} replicas, {leaders} leaders\n\
          disk         {disk}; {data} of data, {log} of logs, {free} of {total} free\n\
          version      {version}\n",
         name = info.name,

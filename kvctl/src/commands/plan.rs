@@ -42,7 +42,7 @@ enum Command {
         /// Follow the plan until the new ring is in use.
         #[arg(long)]
         follow: bool,
-        /// Follow the plan until the grace period has ended and old copies are deleted.
+        /// Follow the plan until the grace period has ended and the old replicas are deleted.
         #[arg(long)]
         wait: bool,
         /// Apply only if the plan still has this digest, as printed by `plan show`.

@@ -16,22 +16,22 @@ use crate::output::{self, Format};
 pub struct Args {
     /// The key.
     key: OsString,
-    /// The value; - reads it from standard input.
+    /// The value, or - to read it from standard input.
     #[arg(conflicts_with = "file")]
     value: Option<OsString>,
     /// Read the value from a file.
     #[arg(long, value_name = "PATH")]
     file: Option<PathBuf>,
-    /// KEY is given in base64url without padding.
+    /// Decode KEY as unpadded base64url.
     #[arg(long)]
     key_base64: bool,
-    /// Write only if the key has this version, or with * if it exists.
+    /// Write only if the key has this version; * matches any existing version.
     #[arg(long, value_name = "VERSION", value_parser = parse_if_version)]
     if_version: Option<Precondition>,
     /// Write only if the key does not exist.
     #[arg(long, conflicts_with = "if_version")]
     if_absent: bool,
-    /// How long to keep the value, such as 30s; keep: as long as the value before it.
+    /// Time to live, such as 30s, or `keep` to retain the current expiry [default: no expiry].
     #[arg(long, value_name = "DURATION", value_parser = parse_ttl)]
     ttl: Option<Ttl>,
     /// Content type to store with the value [default: application/octet-stream].

@@ -12,18 +12,19 @@ use crate::output::{self, Format};
 /// Arguments of `read-only`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// `on` or `off`.
+    /// Whether to enter or leave read-only mode.
     switch: Switch,
-    /// Take writes again after this long, such as 10m [default: when `off` is said].
+    /// Leave read-only mode automatically after this long, such as 10m [default: stay read-only
+    /// until `kvctl read-only off`].
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration)]
     duration: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum Switch {
-    /// Clients can read, and their writes are refused.
+    /// Serve reads and reject writes.
     On,
-    /// Clients can write again.
+    /// Accept writes again.
     Off,
 }
 
@@ -31,7 +32,7 @@ enum Switch {
 pub async fn run(globals: &Globals, Args { switch, duration }: Args) -> Result<(), Failure> {
     let on = switch == Switch::On;
     if !on && duration.is_some() {
-        return Err(Failure::usage("--for belongs to `on`"));
+        return Err(Failure::usage("--for is valid only with `kvctl read-only on`"));
     }
     let for_ms = duration.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX));
     let request = ReadOnlyRequest { on, for_ms };
@@ -40,7 +41,7 @@ pub async fn run(globals: &Globals, Args { switch, duration }: Args) -> Result<(
         return output::json(&answer);
     }
     output::text(&match (on, for_ms) {
-        (false, _) => "the cluster takes writes\n".to_owned(),
+        (false, _) => "the cluster accepts writes\n".to_owned(),
         (true, None) => "the cluster is read-only until `kvctl read-only off`\n".to_owned(),
         (true, Some(for_ms)) => {
             format!("the cluster is read-only for {}\n", output::span(for_ms))

@@ -22,8 +22,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 pub struct Args {
     /// The node to replace.
     old: NodeName,
-    /// The spare node that takes its place. Without one, OLD is down for good, and a new node that was
-    /// started under the same name takes its place.
+    /// The spare node that replaces OLD. Omit it to replace a dead node with a new node started
+    /// under the same name.
     new: Option<NodeName>,
     #[command(flatten)]
     when: When,

@@ -21,11 +21,11 @@ const TIMEOUT_MIN: Duration = Duration::from_secs(60);
 /// Arguments of `restore`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Where the backups are: a folder, or `s3://BUCKET/PREFIX`.
+    /// Backup location: a directory or `s3://BUCKET/PREFIX`.
     target: PathBuf,
-    /// Name of the backup [default: the newest one].
+    /// Name of the backup [default: the newest backup].
     name: Option<String>,
-    /// Restore all that is whole of a damaged backup.
+    /// Skip damaged chunks and restore the rest of the backup.
     #[arg(long)]
     skip_damaged: bool,
     #[command(flatten)]
@@ -51,15 +51,15 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let globals = Globals { timeout: globals.timeout.max(TIMEOUT_MIN), ..globals.clone() };
     let source = args.reading.source(&globals, false);
     output::note(&format!(
-        "restoring {name}:\n{} records of {}",
+        "restoring {name}:\n{} records from {}",
         manifest.content.records,
         output::utc(manifest.began_ms)
     ));
     let (target, name, manifest) = (&target, &name[..], &manifest);
     let order = Order { target, name, manifest, skip_damaged: args.skip_damaged };
     let left = || {
-        Failure::interrupted("the cluster has a part of the backup")
-            .with_hint("the same command goes on where it was")
+        Failure::interrupted("the restore is incomplete")
+            .with_hint("run the same command again to resume")
     };
     let restored = unless_interrupted(restore(&source, order), left).await?;
     let told = Told {
@@ -72,8 +72,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         missing_partitions: &manifest.missing_partitions,
     };
     let compared = match restored.damages.is_empty() {
-        true => "the cluster has what the backup has",
-        false => "the cluster has what is left of the backup",
+        true => "the cluster matches the backup",
+        false => "the cluster matches the intact part of the backup",
     };
     match globals.output {
         Format::Json => output::json(&told)?,
@@ -86,14 +86,19 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             .concat(),
         )?,
     }
-    output::note("Access tokens, rate limits and settings are not in a backup: create them again.");
+    output::note(
+        "Backups do not include access tokens, rate limits or settings: create them again.",
+    );
     warn_of_missing(&manifest.missing_partitions);
     if restored.damages.is_empty() {
         return Ok(());
     }
-    let message =
-        format!("up to {} records are missing: their chunks are damaged", told.records_lost);
+    let message = format!(
+        "up to {} records were not restored because their chunks are damaged",
+        told.records_lost
+    );
     Err(Failure::new(Exit::CheckFailed, message).with_hint(
-        "an older backup may have them: restore it into another cluster, and copy them with `kvctl export` and `import`",
+        "an older backup may contain them: restore it into another cluster, then use `kvctl \
+         export` and `kvctl import`",
     ))
 }

@@ -12,7 +12,7 @@ use crate::globals::Globals;
 pub struct Args {
     /// Name of the node.
     node: NodeName,
-    /// Its share of the data relative to other nodes, 1 or more.
+    /// New weight, 1 or more: the node's share of the data relative to other nodes.
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     weight: u32,
     #[command(flatten)]

@@ -34,17 +34,17 @@ enum Command {
         #[arg(long)]
         partitions: bool,
     },
-    /// Show which nodes hold a key; keys with the same {tag} share them.
+    /// Show the partition and owners of a key; keys with the same {tag} share a partition.
     Locate {
         /// The key.
         key: OsString,
-        /// KEY is base64url without padding.
+        /// Decode KEY as unpadded base64url.
         #[arg(long)]
         key_base64: bool,
     },
-    /// List the published rings and the plans behind them.
+    /// List the published rings and the plans that produced them.
     History,
-    /// Compare two rings of this cluster, or two hypothetical ones.
+    /// Compare two rings of this cluster, or two hypothetical rings.
     Diff(diff::Args),
     /// Check that all nodes use the same ring.
     Verify,
@@ -78,7 +78,7 @@ async fn show(globals: &Globals, with_partitions: bool) -> Result<(), Failure> {
     let mut tokens: HashMap<_, usize> = HashMap::new();
     snapshot.tokens().for_each(|token| *tokens.entry(token.node).or_default() += 1);
     output::text(&format!(
-        "epoch        {}\nchecksum     {}\npartitions   {} x {} copies\n\n",
+        "epoch        {}\nchecksum     {}\npartitions   {} x {} replicas\n\n",
         snapshot.epoch(),
         snapshot.checksum(),
         snapshot.partition_bits().count(),
@@ -171,7 +171,7 @@ async fn verify(globals: &Globals) -> Result<(), Failure> {
                 let checksum = held.checksum.as_deref().unwrap_or("-");
                 vec![Cell::new(&held.address), verdict, Cell::new(epoch), Cell::new(checksum)]
             });
-            let columns = ["client", "verdict", "epoch", "checksum"];
+            let columns = ["client", "result", "epoch", "checksum"];
             output::text(&globals.table(&columns, rows.collect()))?;
             for Held { address, error, .. } in &held {
                 if let Some(error) = error {

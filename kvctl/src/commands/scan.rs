@@ -16,19 +16,19 @@ use crate::output::{Format, printable};
 /// Arguments of `scan`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Only keys that begin with this.
+    /// List only keys with this prefix.
     #[arg(default_value = "")]
     prefix: OsString,
-    /// Print the values too, each after its key and a tab.
+    /// Also print each value, separated from its key by a tab.
     #[arg(long)]
     values: bool,
     /// Stop after this many keys.
     #[arg(long, value_name = "NUMBER")]
     limit: Option<u64>,
-    /// List one partition after another, which is faster, instead of in the order of the keys.
+    /// List keys partition by partition, which is faster than key order.
     #[arg(long)]
     unordered: bool,
-    /// Leave out partitions that are unavailable, and name them.
+    /// Skip and report unavailable partitions.
     #[arg(long)]
     partial: bool,
 }

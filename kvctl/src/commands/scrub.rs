@@ -23,10 +23,10 @@ const UNAVAILABLE_MAX: Duration = Duration::from_secs(5);
 /// Arguments of `scrub`. Without any, all copies are compared now.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Show when copies were last compared and how they differ, without comparing them now.
+    /// Show the results of the last scrub without starting a new scrub.
     #[arg(long, conflicts_with = "repair")]
     status: bool,
-    /// Replace copies on this node that differ from those on other nodes; can be given several times.
+    /// Rebuild this node's replicas that differ from those on other nodes; can be repeated.
     #[arg(long, value_name = "NODE")]
     repair: Vec<NodeName>,
     /// Skip the confirmation prompt of --repair; required when there is no terminal.
@@ -50,7 +50,7 @@ pub async fn run(globals: &Globals, Args { status, repair, yes }: Args) -> Resul
         }
     };
     let left = || {
-        Failure::interrupted("the cluster continues")
+        Failure::interrupted("the scrub or repair continues in the cluster")
             .with_hint("`kvctl scrub --status` shows the result")
     };
     unless_interrupted(work, left).await
@@ -78,19 +78,20 @@ async fn compare(globals: &Globals) -> Result<(), Failure> {
         Format::Json => output::json(&found)?,
         Format::Table if missed == 0 && found.differences.is_empty() => {
             let partitions = count(found.partitions, "partition");
-            output::text(&format!("{partitions} compared: all copies are identical\n"))?;
+            output::text(&format!("{partitions} compared: all replicas are identical\n"))?;
         }
         Format::Table => output::text(&differences(globals, &found.differences))?,
     }
     if !found.differences.is_empty() {
-        let message = format!("copies of {} differ", count(differing(&found), "partition"));
+        let message = format!("replicas of {} differ", count(differing(&found), "partition"));
         return Err(Failure::new(Exit::CheckFailed, message).with_hint(
-            "find out which node is wrong, such as by its kernel log, then run `kvctl scrub --repair NODE`",
+            "identify the faulty node, for example from its kernel log, then run `kvctl scrub \
+             --repair NODE`",
         ));
     }
     if missed > 0 {
         let partitions = count(missed, "partition");
-        let message = format!("{partitions} not compared: some of their copies are unavailable");
+        let message = format!("{partitions} not compared: some replicas are unavailable");
         return Err(Failure::new(Exit::CheckFailed, message).with_hint("kvctl status"));
     }
     Ok(())
@@ -101,13 +102,14 @@ async fn replace(globals: &Globals, nodes: Vec<NodeName>, yes: bool) -> Result<(
     let client = globals.client();
     let names = nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let consequence = format!(
-        "Where copies differ, those on {names} are replaced with copies from other nodes. What only they hold is lost."
+        "This rebuilds the differing replicas on {names} from other nodes. Data that exists \
+         only in those replicas is lost."
     );
     output::confirm(&consequence, yes)?;
     let request = RepairCopiesRequest { nodes };
     let RepairCopiesAnswer { partitions } = client.order(REPAIR_COPIES_PATH, &request).await?;
     let total = count(u32::try_from(partitions.len()).unwrap_or(u32::MAX), "partition");
-    output::note(&format!("copying {total} to {names}"));
+    output::note(&format!("transferring {total} to {names}"));
     let progress = Progress::new(partitions.len(), "partitions repaired");
     let found = loop {
         tokio::time::sleep(LOOK_EVERY).await;
@@ -132,7 +134,7 @@ fn differing(found: &ScrubStatus) -> u32 {
 
 fn in_words(globals: &Globals, found: &ScrubStatus) -> String {
     let every = match found.every_ms {
-        0 => "only by `kvctl scrub`".to_owned(),
+        0 => "manual (`kvctl scrub`)".to_owned(),
         every => format!("every {}", span(every)),
     };
     let since = match found.ordered_at {
@@ -165,5 +167,5 @@ fn differences(globals: &Globals, found: &[PartitionDifference]) -> String {
             vec![Cell::new(it.partition), Cell::new(nodes.join(" = ")), Cell::new(&it.range)]
         })
     });
-    globals.table(&["partition", "copies", "first difference"], rows.collect())
+    globals.table(&["partition", "matching replicas", "first difference"], rows.collect())
 }

@@ -13,13 +13,14 @@ use crate::globals::Globals;
 pub struct Args {
     #[command(flatten)]
     copies: throttle::Args,
-    /// How long a node may be down before its copies are restored on other nodes, such as 10m; 0 turns that off.
+    /// How long a node can be down before its replicas are rebuilt on other nodes, such as 10m; 0
+    /// disables automatic repair.
     #[arg(long, value_parser = throttle::parse_span, value_name = "DURATION")]
     repair_after: Option<Duration>,
-    /// Number of nodes that manage the cluster state, 3 or 5.
+    /// Number of voters in the membership service, 3 or 5.
     #[arg(long, value_name = "N")]
     membership_voters: Option<u32>,
-    /// How often the copies of all data are compared, such as 168h; 0 turns that off.
+    /// Interval between automatic scrubs, such as 168h; 0 disables them.
     #[arg(long, value_parser = throttle::parse_span, value_name = "DURATION")]
     scrub_every: Option<Duration>,
 }

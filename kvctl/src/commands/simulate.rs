@@ -15,7 +15,7 @@ use crate::simulate::{balance, cache, change, hot_key, html, strategies};
 /// Arguments of `simulate`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// Print this sheet alone.
+    /// Print only this sheet (one table of the results).
     #[arg(long, global = true, value_name = "NAME")]
     sheet: Option<String>,
     #[command(subcommand)]
@@ -24,17 +24,17 @@ pub struct Args {
 
 #[derive(Clone, Debug, clap::Subcommand)]
 enum Command {
-    /// How even rings are at 1, 2, 4, ... vnodes.
+    /// Measure load balance at 1, 2, 4, ... vnodes per node.
     Balance(Box<balance::Args>),
-    /// What a join, drain, failure, zone loss or new weight moves.
+    /// Measure the data moved by a join, drain, failure, zone loss or reweight.
     Change(Box<change::Args>),
-    /// The ring beside other ways to place keys.
+    /// Compare the ring with other placement strategies.
     Strategies(Box<strategies::Args>),
-    /// One key with a large part of all requests.
+    /// Measure the load caused by one hot key.
     HotKey(Box<hot_key::Args>),
-    /// The hit ratio of a fleet of caches when a server goes or comes.
+    /// Measure the hit ratio of a cache fleet when a server joins or leaves.
     Cache(Box<cache::Args>),
-    /// All of them as one HTML document.
+    /// Run all simulations and write an HTML report.
     Report(ReportArgs),
 }
 
@@ -49,13 +49,13 @@ struct ReportArgs {
     /// Number of partitions, a power of two.
     #[arg(long, default_value_t = 4096)]
     partitions: u32,
-    /// Number of keys to make up.
+    /// Number of keys to generate.
     #[arg(long, default_value_t = 1_000_000)]
     keys: u64,
-    /// Start of all pseudo-random sequences.
+    /// Random seed.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Where to write the document; default: stdout.
+    /// Output file [default: standard output].
     #[arg(long)]
     file: Option<PathBuf>,
 }
@@ -68,7 +68,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     std::thread::spawn(move || sender.send(simulate(&globals, &args)));
     let failed = |_| Failure::new(Exit::CheckFailed, "the simulation failed");
     let simulated = async { ended.await.map_err(failed)? };
-    unless_interrupted(simulated, || Failure::interrupted("there is no result")).await
+    unless_interrupted(simulated, || Failure::interrupted("the simulation produced no result"))
+        .await
 }
 
 fn simulate(globals: &Globals, args: &Args) -> Result<(), Failure> {
@@ -113,10 +114,10 @@ fn report(globals: &Globals, args: &ReportArgs) -> Result<(), Failure> {
     ];
     let studies: Result<Vec<Study>, Failure> =
         typed.iter().map(|line| run_line(globals, line)).collect();
-    let lead = "What one seed gave, beside what to expect. An expectation is the mean over all draws of \
-        random tokens; a single ring lies around it, and no number here is a bound. Marks show their \
-        values under the mouse.";
-    let document = html::report("ringkv: placement, measured", lead, &studies?);
+    let lead = "Results for one random seed, next to their expected values. An expected value is \
+        the mean over all random token assignments, not a bound: a single ring can fall on either \
+        side. Hover over a chart to see its values.";
+    let document = html::report("ringkv placement simulation", lead, &studies?);
     match &args.file {
         None => output::text(&document),
         Some(path) => std::fs::write(path, document).map_err(|error| {
@@ -135,7 +136,7 @@ fn run_line(globals: &Globals, line: &str) -> Result<Study, Failure> {
         Command::Strategies(args) => strategies::study(args),
         Command::HotKey(args) => hot_key::study(globals, args),
         Command::Cache(args) => cache::study(args),
-        Command::Report(_) => Err(Failure::usage("a report does not hold itself")),
+        Command::Report(_) => Err(Failure::usage("a report cannot include another report")),
     }?;
     study.settings["command"] = format!("kvctl simulate {line}").into();
     Ok(study)

@@ -17,7 +17,8 @@ use crate::survey;
 /// Arguments of `status`.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Args {
-    /// Show it again every second, until q or ctrl-c; without a terminal, each time that it changes.
+    /// Refresh every second until you press q or Ctrl-C; without a terminal, print the status
+    /// whenever it changes.
     #[arg(long, short)]
     watch: bool,
 }
@@ -90,7 +91,7 @@ fn screen(globals: &Globals, status: &ClusterStatus) -> String {
 }
 
 fn nodes(globals: &Globals, status: &ClusterStatus) -> String {
-    let columns = ["node", "zone", "health", "state", "partitions", "leaders", "client"];
+    let columns = ["node", "zone", "health", "state", "replicas", "leaders", "client"];
     let rows = status.nodes.iter().map(|node| {
         let (partitions, leaders) = match &node.info {
             Some(info) => (info.partitions, info.leaders.to_string()),
@@ -120,8 +121,8 @@ fn cluster_lines(status: &ClusterStatus) -> String {
     let members = status.nodes.iter().filter(|node| node.replicas > 0).count();
     let wanted = usize::from(status.replication_factor);
     let mut copies = match members < wanted {
-        true => format!("{members} per partition ({wanted} are wanted), in {zones}"),
-        false => format!("{wanted} per partition, in {zones}"),
+        true => format!("{members} of {wanted} replicas per partition, in {zones}"),
+        false => format!("{wanted} replicas per partition, in {zones}"),
     };
     match status.availability.partitions_under_replicated {
         0 => {}
@@ -142,9 +143,10 @@ fn cluster_lines(status: &ClusterStatus) -> String {
     let upgrade = match status.upgrade.as_ref().map(|it| it.waiting_for.as_slice()) {
         None => String::new(),
         Some([]) => entry("upgrade", "all nodes are upgraded: `kvctl upgrade finish`"),
-        Some(nodes) => {
-            entry("upgrade", &format!("these nodes are older or do not answer: {}", names(nodes)))
-        }
+        Some(nodes) => entry(
+            "upgrade",
+            &format!("these nodes run an older version or are not responding: {}", names(nodes)),
+        ),
     };
     [
         entry("cluster", &status.cluster_id),
@@ -162,7 +164,7 @@ fn cluster_lines(status: &ClusterStatus) -> String {
 pub fn catching_up(status: &ClusterStatus) -> String {
     let behind = status.availability.nodes_behind.iter();
     let parts: Vec<_> =
-        behind.map(|(name, count)| format!("{name} is catching up in {count}")).collect();
+        behind.map(|(name, count)| format!("{name} is catching up on {count}")).collect();
     if parts.is_empty() { String::new() } else { format!(": {}", parts.join(", ")) }
 }
 
@@ -294,6 +296,6 @@ pub fn stage_name(stage: NodeStage) -> &'static str {
 pub fn find_node<'a>(status: &'a ClusterStatus, name: &str) -> Result<&'a NodeStatus, Failure> {
     let found = status.nodes.iter().find(|node| node.name.as_str() == name);
     found.ok_or_else(|| {
-        Failure::new(Exit::NotFound, format!("no node is named {name}")).with_hint("kvctl node ls")
+        Failure::new(Exit::NotFound, format!("node {name} not found")).with_hint("kvctl node ls")
     })
 }

@@ -22,13 +22,13 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Make a token and print it; it cannot be shown again.
+    /// Create a token and print it; the token cannot be shown again.
     Create {
-        /// Its name.
+        /// Name of the token.
         name: String,
         #[command(flatten)]
         allowed: Allowed,
-        /// How long it is valid, such as 90d [default: for ever].
+        /// Lifetime of the token, such as 90d [default: no expiry].
         #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
         expires: Option<Duration>,
     },
@@ -36,7 +36,7 @@ enum Command {
     Ls,
     /// Revoke a token.
     Revoke {
-        /// Its name.
+        /// Name of the token.
         name: String,
     },
 }
@@ -45,19 +45,19 @@ enum Command {
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = true)]
 struct Allowed {
-    /// Reading keys with this prefix; '' for all.
+    /// Allow reading keys with this prefix ('' for all keys); can be repeated.
     #[arg(long, value_name = "PREFIX")]
     read: Vec<String>,
-    /// Writing keys with this prefix; '' for all.
+    /// Allow writing keys with this prefix ('' for all keys); can be repeated.
     #[arg(long, value_name = "PREFIX")]
     write: Vec<String>,
-    /// Reading /metrics.
+    /// Allow reading /metrics.
     #[arg(long)]
     metrics: bool,
-    /// Looking at the cluster: status, plans, settings.
+    /// Allow viewing the cluster status, plans and settings.
     #[arg(long)]
     view: bool,
-    /// Everything.
+    /// Allow all operations.
     #[arg(long)]
     admin: bool,
 }
@@ -76,7 +76,7 @@ pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failur
             if globals.output == Format::Json {
                 return output::json(&created);
             }
-            note("This is the only time that the token is shown:");
+            note("Save this token now; it cannot be shown again:");
             output::text(&format!("{}\n", created.token))
         }
         Command::Ls => print(globals, &client.ask(TOKENS_PATH).await?),
@@ -94,7 +94,7 @@ fn print(globals: &Globals, tokens: &Tokens) -> Result<(), Failure> {
         return output::text("no tokens\n");
     }
     let rows = tokens.tokens.iter().map(row).collect();
-    output::text(&output::sentence_table(&["name", "id", "expires", "allows"], rows))
+    output::text(&output::sentence_table(&["name", "id", "expires", "scopes"], rows))
 }
 
 fn row(token: &TokenInfo) -> Vec<Cell> {

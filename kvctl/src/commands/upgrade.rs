@@ -24,7 +24,7 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// Enable the new version's features once all nodes run it; there is no way back to the old version.
+    /// Enable the new version's features once all nodes run it; you cannot downgrade afterwards.
     Finish {
         /// Skip the confirmation prompt; required when there is no terminal.
         #[arg(long)]
@@ -37,8 +37,8 @@ pub async fn run(
     globals: &Globals,
     Args { command: Command::Finish { yes } }: Args,
 ) -> Result<(), Failure> {
-    let consequence = "This enables features that older versions do not know: afterwards no node can go back to \
-                       the version that it ran before the upgrade.";
+    let consequence = "This enables features that older versions do not support. You cannot \
+        downgrade any node afterwards.";
     output::confirm(consequence, yes)?;
     let request = FinishUpgradeRequest {};
     let answer: FinishUpgradeAnswer = globals.client().order(FINISH_UPGRADE_PATH, &request).await?;

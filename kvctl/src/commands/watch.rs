@@ -15,16 +15,16 @@ use crate::output::{Format, printable};
 /// Arguments of `watch`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Only keys that begin with this.
+    /// Watch only keys with this prefix.
     #[arg(default_value = "")]
     prefix: OsString,
-    /// Print the values too, as long as the keys still have them.
+    /// Also print values, unless the key has changed again since the event.
     #[arg(long)]
     values: bool,
-    /// Go on after what was printed before this token.
+    /// Resume after this resume token, as printed with --tokens.
     #[arg(long, value_name = "TOKEN")]
     from: Option<String>,
-    /// Print tokens too.
+    /// Also print resume tokens.
     #[arg(long)]
     tokens: bool,
 }

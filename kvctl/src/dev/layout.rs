@@ -32,6 +32,9 @@ pub struct Manifest {
     pub zones: usize,
     /// Partitions of the cluster when it is founded.
     pub partitions: u32,
+    /// Whether each node gets a Redis port.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub redis: bool,
     /// Further arguments of each node.
     pub node_arguments: Vec<String>,
     /// The nodes.
@@ -48,6 +51,9 @@ pub struct DevNode {
     pub zone: String,
     /// Port of the HTTP API; the peer port is the next one.
     pub client_port: u16,
+    /// Port of the Redis protocol, if the cluster serves it; the one after the peer port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub redis_port: Option<u16>,
     /// Whether it takes part in the founding; later nodes join as spares.
     pub is_founder: bool,
 }
@@ -63,6 +69,8 @@ pub struct Shape {
     pub port: u16,
     /// Number of partitions.
     pub partitions: u32,
+    /// Whether each node gets a Redis port.
+    pub redis: bool,
 }
 
 /// A local cluster's directory.
@@ -90,19 +98,25 @@ impl DevNode {
     pub fn peer_address(&self) -> String {
         format!("127.0.0.1:{}", u32::from(self.client_port) + 1)
     }
+
+    /// `host:port` of the Redis protocol, if the node serves it.
+    pub fn redis_address(&self) -> Option<String> {
+        self.redis_port.map(|port| format!("127.0.0.1:{port}"))
+    }
 }
 
 impl Manifest {
     /// The nodes of a new cluster.
     pub fn new(shape: &Shape, node_arguments: Vec<String>) -> Result<Self, Failure> {
         if shape.nodes == 0 || shape.zones == 0 {
-            return Err(Failure::usage("a cluster has at least one node and one zone"));
+            return Err(Failure::usage("--nodes and --zones must be at least 1"));
         }
         let mut manifest = Self {
             format: FORMAT,
             port: shape.port,
             zones: shape.zones,
             partitions: shape.partitions,
+            redis: shape.redis,
             node_arguments,
             nodes: Vec::new(),
         };
@@ -116,18 +130,24 @@ impl Manifest {
     pub fn add(&mut self, zone: Option<String>, is_founder: bool) -> Result<DevNode, Failure> {
         let index = self.nodes.len();
         if index >= NODES_MAX {
-            let message = format!("a local cluster has at most {NODES_MAX} nodes");
+            let message = format!("a local cluster can have at most {NODES_MAX} nodes");
             return Err(Failure::usage(message));
         }
         let zone = zone.unwrap_or_else(|| format!("z{}", index % self.zones + 1));
         placement::Zone::parse(&zone).map_err(|error| Failure::usage(error.to_string()))?;
         let offset = u16::try_from(index).unwrap_or(u16::MAX).checked_mul(PORT_STEP);
         let port = offset.and_then(|offset| self.port.checked_add(offset));
-        let port = port.filter(|port| (1..u16::MAX).contains(port));
+        let ports_above = if self.redis { 2 } else { 1 };
+        let port = port.filter(|port| (1..=u16::MAX - ports_above).contains(port));
         let client_port = port.ok_or_else(|| {
-            Failure::usage(format!("there are no ports for so many nodes above {}", self.port))
+            Failure::usage(format!(
+                "not enough ports for all nodes from --port {}: the valid range is 1 to 65535",
+                self.port
+            ))
         })?;
-        let node = DevNode { name: format!("n{}", index + 1), zone, client_port, is_founder };
+        let redis_port = self.redis.then(|| client_port + 2);
+        let node =
+            DevNode { name: format!("n{}", index + 1), zone, client_port, redis_port, is_founder };
         self.nodes.push(node.clone());
         Ok(node)
     }
@@ -136,7 +156,7 @@ impl Manifest {
     pub fn node(&self, name: &str) -> Result<&DevNode, Failure> {
         self.nodes.iter().find(|node| node.name == name).ok_or_else(|| {
             let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
-            let message = format!("no node is named {name}; there are {}", names.join(", "));
+            let message = format!("node {name} not found; the nodes are {}", names.join(", "));
             Failure::new(Exit::NotFound, message)
         })
     }
@@ -157,7 +177,7 @@ impl Manifest {
 impl Layout {
     /// The directory at this path, made if it is missing.
     pub fn create(path: &Path) -> Result<Self, Failure> {
-        fs::create_dir_all(path).map_err(|error| of_file("make", path, &error))?;
+        fs::create_dir_all(path).map_err(|error| of_file("create", path, &error))?;
         Self::open(path)
     }
 
@@ -165,7 +185,7 @@ impl Layout {
     pub fn open(path: &Path) -> Result<Self, Failure> {
         // Processes are recognised by their absolute data directory.
         let root = fs::canonicalize(path).map_err(|error| {
-            of_file("open", path, &error).with_hint("kvctl dev up makes a cluster there")
+            of_file("open", path, &error).with_hint("run `kvctl dev up` to create a local cluster")
         })?;
         let credentials = Credentials::at(&root.join(CREDENTIALS));
         let security = credentials.exist().then(|| credentials.security()).transpose()?;
@@ -216,7 +236,7 @@ impl Layout {
         }
         let is_safe = |node: &DevNode| placement::NodeName::parse(&node.name).is_ok();
         if !manifest.nodes.iter().all(|node| is_safe(node) && !node.name.starts_with('.')) {
-            return Err(broken("a node's name is not legal".to_owned()));
+            return Err(broken("invalid node name".to_owned()));
         }
         Ok(Some(manifest))
     }
@@ -224,8 +244,9 @@ impl Layout {
     /// The nodes of a cluster that must have been made before.
     pub fn existing_manifest(&self) -> Result<Manifest, Failure> {
         self.manifest()?.ok_or_else(|| {
-            let message = format!("{} holds no local cluster", self.root.display());
-            Failure::usage(message).with_hint("kvctl dev up makes one; --dir names another place")
+            let message = format!("no local cluster found in {}", self.root.display());
+            Failure::usage(message)
+                .with_hint("run `kvctl dev up` to create one, or specify another --dir")
         })
     }
 
@@ -263,8 +284,10 @@ impl Layout {
         match file.try_lock() {
             Ok(()) => Ok(file),
             Err(TryLockError::WouldBlock) => {
-                let message = format!("another `dev up` runs in {}", self.root.display());
-                Err(Failure::new(Exit::Conflict, message).with_hint("end it, or use another --dir"))
+                let message =
+                    format!("another `kvctl dev up` is running in {}", self.root.display());
+                Err(Failure::new(Exit::Conflict, message)
+                    .with_hint("stop it, or use another --dir"))
             }
             Err(TryLockError::Error(error)) => Err(of_file("lock", &path, &error)),
         }
@@ -302,7 +325,7 @@ mod tests {
     use super::*;
 
     fn shape(nodes: usize, zones: usize, port: u16) -> Shape {
-        Shape { nodes, zones, port, partitions: 64 }
+        Shape { nodes, zones, port, partitions: 64, redis: false }
     }
 
     #[test]

@@ -39,7 +39,7 @@ pub fn find_program(named: Option<&Path>) -> Result<PathBuf, Failure> {
         if is_program(path) {
             return fs::canonicalize(path).map_err(|error| of_file("open", path, &error));
         }
-        return Err(Failure::usage(format!("{} is not a program", path.display())));
+        return Err(Failure::usage(format!("{} is not an executable file", path.display())));
     }
     let beside = std::env::current_exe().ok().and_then(|path| {
         let beside = path.parent()?.join(NAME);
@@ -50,8 +50,8 @@ pub fn find_program(named: Option<&Path>) -> Result<PathBuf, Failure> {
         std::env::split_paths(&path).map(|dir| dir.join(NAME)).find(|path| is_program(path))
     };
     beside.or_else(in_path).ok_or_else(|| {
-        Failure::usage("kvnode is neither beside kvctl nor in PATH")
-            .with_hint("name it with --kvnode PATH")
+        Failure::usage("kvnode not found next to kvctl or in PATH")
+            .with_hint("specify its location with --kvnode PATH")
     })
 }
 
@@ -65,7 +65,7 @@ pub async fn start(
 ) -> Result<Child, Failure> {
     check_ports(layout, node).await?;
     let data_dir = layout.data_dir(&node.name);
-    fs::create_dir_all(&data_dir).map_err(|error| of_file("make", &data_dir, &error))?;
+    fs::create_dir_all(&data_dir).map_err(|error| of_file("create", &data_dir, &error))?;
     let log_path = layout.log_file(&node.name);
     let log = File::options().create(true).append(true).open(&log_path);
     let log = log.map_err(|error| of_file("open", &log_path, &error))?;
@@ -76,6 +76,9 @@ pub async fn start(
         .arg("--data-dir")
         .arg(&data_dir)
         .args(["--client-addr", &node.client_address(), "--peer-addr", &node.peer_address()]);
+    if let Some(address) = node.redis_address() {
+        command.args(["--redis-addr", &address]);
+    }
     if let Some(credentials) = layout.credentials() {
         command.arg("--credentials").arg(credentials.of_node(&node.name));
     }
@@ -108,11 +111,16 @@ pub async fn start(
 /// killed a moment ago may still hold the ports.
 async fn check_ports(layout: &Layout, node: &DevNode) -> Result<(), Failure> {
     let hint = match layout.manifest()? {
-        Some(_) => "end the program that listens there: a local cluster keeps its ports",
-        None => "end the program that listens there, or use another --port",
+        Some(_) => {
+            "stop the process that uses this port: an existing local cluster cannot change its \
+             ports"
+        }
+        None => "stop the process that uses this port, or use another --port",
     };
     let give_up = Instant::now() + PORTS_FREE_TIMEOUT;
-    for address in [node.client_address(), node.peer_address()] {
+    for address in
+        [node.client_address(), node.peer_address()].into_iter().chain(node.redis_address())
+    {
         while let Err(error) = TcpListener::bind(&address) {
             if Instant::now() < give_up {
                 tokio::time::sleep(PORTS_FREE_POLL).await;
@@ -228,8 +236,8 @@ pub fn describe_end(status: std::process::ExitStatus) -> String {
 pub fn ended_early(layout: &Layout, name: &str, how: &str) -> Failure {
     let tail = log_tail(layout, name, 1);
     let log = layout.log_file(name);
-    let said = if tail.is_empty() { String::new() } else { format!("; it said: {tail}") };
-    Failure::new(Exit::CheckFailed, format!("{name} ended: {how}{said}"))
+    let said = if tail.is_empty() { String::new() } else { format!("; last log line: {tail}") };
+    Failure::new(Exit::CheckFailed, format!("{name} exited ({how}){said}"))
         .with_hint(format!("see {}", log.display()))
 }
 

@@ -54,7 +54,7 @@ pub async fn run(
     let ready = ready.and_then(|()| announce(layout, manifest, format));
     if ready.is_ok() {
         watch(&mut interrupts, &mut ended).await;
-        note("ending all nodes");
+        note("stopping all nodes");
     }
     wait::stop_all(layout, manifest, interrupts.next()).await;
     ready
@@ -72,7 +72,11 @@ async fn bring_up(
         let _change = layout.lock_for_change()?;
         for node in &manifest.nodes {
             if let Some(running) = process::find(layout, &node.name) {
-                note(&format!("{} runs already, pid {}", node.name, running.pid.as_raw_nonzero()));
+                note(&format!(
+                    "{} is already running, pid {}",
+                    node.name,
+                    running.pid.as_raw_nonzero()
+                ));
                 continue;
             }
             let child = process::start(layout, manifest, node, program).await?;
@@ -90,7 +94,10 @@ async fn bring_up(
     found_unless_founded(layout, manifest, deadline, left).await?;
     wait::until_all_ok(layout, &manifest.nodes, "/readyz", deadline, has_left).await?;
     check_processes(layout, manifest, left).await?;
-    note(&format!("ready after {:.1} s; ctrl-c ends all nodes", started.elapsed().as_secs_f64()));
+    note(&format!(
+        "ready after {:.1} s; press Ctrl-C to stop all nodes",
+        started.elapsed().as_secs_f64()
+    ));
     Ok(())
 }
 
@@ -103,7 +110,9 @@ async fn check_processes(layout: &Layout, manifest: &Manifest, left: &Left) -> R
         tokio::time::sleep(2 * REAP).await;
     }
     match manifest.nodes.iter().find(is_gone) {
-        Some(node) => Err(process::ended_early(layout, &node.name, "its port taken by another")),
+        Some(node) => {
+            Err(process::ended_early(layout, &node.name, "another process is using its port"))
+        }
         None => Ok(()),
     }
 }
@@ -137,7 +146,7 @@ async fn found_unless_founded(
     request.partitions = manifest.partitions;
     match client.init(&request).await {
         Ok(answer) => {
-            note(&format!("founded cluster {}, epoch {}", answer.cluster_id, answer.epoch));
+            note(&format!("initialised cluster {}, epoch {}", answer.cluster_id, answer.epoch));
             Ok(())
         }
         Err(ClientError::Problem(problem)) if problem.code == ProblemCode::AlreadyInitialised => {
@@ -168,7 +177,7 @@ async fn first_failure(layout: &Layout, ended: &mut mpsc::Receiver<Ended>, left:
             return process::ended_early(layout, &end.name, &end.how);
         }
         note(&format!(
-            "{} ended by itself; its log says why: {}",
+            "{} shut down; see its log for the reason: {}",
             end.name,
             layout.log_file(&end.name).display()
         ));
@@ -183,7 +192,7 @@ async fn watch(interrupts: &mut Interrupts, ended: &mut mpsc::Receiver<Ended>) {
             () = interrupts.next() => return,
             // Also a node that was stopped on purpose ends without a failure.
             Some(end) = ended.recv() => note(&format!(
-                "{name} (pid {pid}) ended with {how}; kvctl dev start {name} starts it again",
+                "{name} (pid {pid}) exited ({how}); run `kvctl dev start {name}` to restart it",
                 name = end.name, pid = end.pid, how = end.how,
             )),
         }
@@ -196,26 +205,33 @@ fn announce(layout: &Layout, manifest: &Manifest, format: Format) -> Result<(), 
     };
     if format == Format::Json {
         let nodes = manifest.nodes.iter().map(|node| {
-            json!({
+            let mut document = json!({
                 "name": node.name,
                 "zone": node.zone,
                 "client_address": node.client_address(),
                 "peer_address": node.peer_address(),
                 "pid": pid_of(node),
-            })
+            });
+            if let Some(address) = node.redis_address() {
+                document["redis_address"] = address.into();
+            }
+            document
         });
         return output::json(&json!({ "dir": layout.root(), "nodes": nodes.collect::<Vec<_>>() }));
     }
     let rows = manifest.nodes.iter().map(|node| {
-        vec![
+        let mut row = vec![
             Cell::new(&node.name),
             Cell::new(&node.zone),
             Cell::new(layout.url(node)),
             Cell::new(node.peer_address()),
             Cell::new(pid_of(node).map_or("-".to_owned(), |pid| pid.to_string())),
-        ]
+        ];
+        row.extend(node.redis_address().map(Cell::new));
+        row
     });
-    let columns = ["node", "zone", "client", "peer", "pid"];
+    let mut columns = vec!["node", "zone", "client", "peer", "pid"];
+    columns.extend(manifest.redis.then_some("redis"));
     output::text(&output::whole_table(&columns, rows.collect()))?;
     let founders = manifest.nodes.iter().filter(|node| node.is_founder);
     let endpoints: Vec<String> = founders.map(|node| layout.url(node)).collect();

@@ -93,7 +93,7 @@ pub async fn until_all_ok(
         return Ok(());
     }
     let seconds = READY_TIMEOUT.as_secs();
-    let message = format!("not ready within {seconds} s; last seen: {}", seen.join("; "));
+    let message = format!("not ready within {seconds} s; last errors: {}", seen.join("; "));
     let logs = layout.log_file("NAME");
     Err(Failure::new(Exit::Unreachable, message).with_hint(format!("see {}", logs.display())))
 }
@@ -112,12 +112,15 @@ pub async fn stop(layout: &Layout, names: &[String], hurry: impl Future<Output =
     }
     left.retain(|(name, running)| process::find(layout, name) == Some(*running));
     for (name, running) in &left {
-        note(&format!("{name} (pid {}) does not leave: killed", running.pid.as_raw_nonzero()));
+        note(&format!(
+            "{name} (pid {}) has not shut down; killing it",
+            running.pid.as_raw_nonzero()
+        ));
         process::signal(layout, name, *running, Signal::KILL);
     }
     until_gone(layout, &mut left, KILL_TIMEOUT).await;
     for (name, running) in left {
-        note(&format!("{name} (pid {}) is still there", running.pid.as_raw_nonzero()));
+        note(&format!("{name} (pid {}) is still running", running.pid.as_raw_nonzero()));
     }
 }
 

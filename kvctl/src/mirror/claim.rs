@@ -57,7 +57,7 @@ impl Claim {
         }
         refuse_unfinished_restore(from.client()).await?;
         if found(from.client()).await?.is_some() {
-            let message = format!("{} is a mirror itself that was not cut over", from.name);
+            let message = format!("{} is itself a mirror that has not been cut over", from.name);
             return Err(conflict(message));
         }
         let (mark, precondition) = match found(to.client()).await? {
@@ -87,7 +87,8 @@ impl Claim {
                 )
             }
             None => {
-                let hint = "if it was cut over already, nothing is left to do; else mirror into a new cluster";
+                let hint = "if the cutover has already completed, there is nothing to do; \
+                    otherwise mirror into a new cluster";
                 refuse_keys(to.client(), hint).await?;
                 (
                     Mark { of, run, token: None, source_recoveries, own_recoveries },
@@ -150,7 +151,7 @@ impl Claim {
     }
 
     fn taken(&self) -> Failure {
-        conflict(format!("another `kvctl mirror` has taken {} over", self.name))
+        conflict(format!("another `kvctl mirror` has taken over {}", self.name))
     }
 
     fn value(&self) -> Bytes {
@@ -183,6 +184,6 @@ async fn found(client: &Client) -> Result<Option<(Mark, u64)>, Failure> {
     let Some(value) = found.into_value() else { return Ok(None) };
     match serde_json::from_slice(&value.bytes) {
         Ok(mark) => Ok(Some((mark, value.version))),
-        Err(_) => Err(conflict(format!("the key {KEY} is not what `kvctl mirror` leaves there"))),
+        Err(_) => Err(conflict(format!("the key {KEY} does not contain a valid mirror marker"))),
     }
 }

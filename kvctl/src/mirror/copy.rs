@@ -65,7 +65,7 @@ impl Mirror {
                 },
                 _ => {
                     bulk::succeeded(found)?;
-                    let message = "a read has an answer that makes no sense";
+                    let message = "unexpected response to a read from the source cluster";
                     return Err(Failure::new(Exit::CheckFailed, message));
                 }
             });

@@ -79,7 +79,8 @@ impl Moment {
         };
         let clocks = from.iter().chain(&to).map(|contents| contents.head.clock_ms);
         if clocks.max() > Some(alive_at_ms) {
-            let message = "the clocks of the nodes are too far apart to compare what expires";
+            let message = "cannot compare expiring keys: the clock skew between the nodes and \
+                kvctl is too large";
             return Err(Failure::new(Exit::CheckFailed, message));
         }
         let (from, to) = tokio::try_join!(first.source.finish(from), second.source.finish(to))?;
@@ -89,7 +90,8 @@ impl Moment {
             return Ok(from);
         }
         let message = format!(
-            "the clusters differ: {} has {} records with digest {}, and {} has {} with {} instead of {}",
+            "the clusters differ: {} has {} records with digest {}, but {} has {} records with \
+             digest {} (expected {})",
             first.name, from.records, from.sum, second.name, to.records, to.sum, want.sum
         );
         Err(Failure::new(Exit::CheckFailed, message))
@@ -104,7 +106,10 @@ impl Mirror {
         lag: &mut Lag,
     ) -> Result<CutOver, Stop> {
         if self.writes().await? == Writes::Stopped {
-            output::note(&format!("{} is read-only already, and stays so", self.from.name));
+            output::note(&format!(
+                "{} is already read-only and will remain read-only",
+                self.from.name
+            ));
         }
         let (moment, paused_before) = self.pause(changes, claim, lag).await?;
         let compared = tokio::spawn(moment.compare());
@@ -113,7 +118,8 @@ impl Mirror {
             Ok(Err(failure)) => {
                 // The next attempt compares all keys, and writes those that differ.
                 claim.note(None).await?;
-                let hint = "did somebody else write there? Run the same command again: it corrects what differs";
+                let hint = "another client may have written to the destination; run the same \
+                    command again to correct the differences";
                 return Err(failure.with_hint(hint).into());
             }
             Err(interrupted) => {
@@ -199,7 +205,8 @@ impl Mirror {
                 if self.set_writes(claim, before).await.is_err_and(|it| it.exit != Exit::Conflict) {
                     let name = &self.from.name;
                     output::note(&format!(
-                        "{name} may still refuse writes: `kvctl read-only off` there ends that"
+                        "{name} may still be read-only; run `kvctl read-only off` there to \
+                         accept writes again"
                     ));
                 }
                 return Err(stop);
@@ -273,8 +280,8 @@ async fn within_limit<T>(paused: impl Future<Output = Result<T, Stop>>) -> Resul
 }
 
 fn too_late() -> Stop {
-    let message = format!("not all was copied within {} s", PAUSE_MAX.as_secs());
+    let message = format!("the destination did not catch up within {} s", PAUSE_MAX.as_secs());
     Failure::new(Exit::CheckFailed, message)
-        .with_hint("try again while less is written, and `kvctl check` finds both clusters well")
+        .with_hint("retry when the write rate is lower and `kvctl check` passes on both clusters")
         .into()
 }

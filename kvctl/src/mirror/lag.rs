@@ -41,7 +41,7 @@ impl Lag {
         output::note(&match copied {
             0 => "following: up to date".to_owned(),
             copied => format!(
-                "following: up to {behind:.1} s behind, {} copied",
+                "following: up to {behind:.1} s behind, {} replicated",
                 output::count(copied, "change")
             ),
         });

@@ -22,13 +22,14 @@ pub struct Args {
     pub workload: WorkloadArgs,
     #[command(flatten)]
     pub live: LiveArgs,
-    /// The sweep goes 1, 2, 4, ... up to this many vnodes per node of weight 1.
+    /// Maximum vnodes per unit of weight; the sweep doubles from 1 up to this number.
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=65536))]
     pub vnodes_max: u32,
-    /// Draws of node identities that random rings are averaged over.
+    /// Number of random rings to average over.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub rings: u32,
-    /// A doubling pays while it lowers the overload (busiest over mean, less one) by this part.
+    /// Minimum relative drop in overload (max/mean - 1) for a doubling of vnodes to count as an
+    /// improvement.
     #[arg(long, default_value_t = 0.1, value_parser = parse_part)]
     pub gain: f64,
 }
@@ -44,7 +45,7 @@ pub fn study(globals: &Globals, args: &Args) -> Result<Study, Failure> {
     let random = doublings.take_while(|vnodes| *vnodes <= args.vnodes_max);
     let policies = random.map(|vnodes| (TokenPolicy::Random, vnodes));
     let policies: Vec<_> = policies.chain([(TokenPolicy::Balanced, 1)]).collect();
-    let progress = Progress::quiet(policies.len(), "kinds of rings measured");
+    let progress = Progress::quiet(policies.len(), "ring configurations measured");
     for (policy, vnodes_per_node) in policies {
         let rules = RingRules { policy, vnodes_per_node, ..scene.rules };
         let point = sweep::measure(rules, &draws, &scene.loads).map_err(refused)?;
@@ -61,7 +62,7 @@ pub fn study(globals: &Globals, args: &Args) -> Result<Study, Failure> {
     notes.extend(remarks(args, &scene, &points));
     Ok(Study {
         name: "balance",
-        title: format!("Balance against vnodes, {} nodes", scene.nodes.len()),
+        title: format!("Balance by vnode count, {} nodes", scene.nodes.len()),
         lead: LEAD.to_owned(),
         settings,
         sheets: vec![
@@ -74,9 +75,10 @@ pub fn study(globals: &Globals, args: &Args) -> Result<Study, Failure> {
     })
 }
 
-const LEAD: &str = "The busiest node over the mean, as primaries and as all copies. Random tokens are \
-    averaged over several draws, and one ring may lie well above that average: the worst draw stands \
-    beside it. The expected deviation is a closed form over all draws; it is no bound.";
+const LEAD: &str = "The load of the busiest node relative to the mean, for primaries and for all \
+    replicas. Results for random tokens are averaged over several rings. A single ring can be \
+    much worse, so the worst ring is also shown. The expected coefficient of variation (CV) is a \
+    closed-form mean over all rings, not a bound.";
 
 /// Node sets that differ in identities alone; a live cluster has its one.
 fn draws(args: &Args, scene: &Scene) -> Result<Vec<Topology>, Failure> {
@@ -222,14 +224,16 @@ fn remarks(args: &Args, scene: &Scene, points: &[(SweepPoint, f64)]) -> Vec<Stri
     let mut notes = Vec::new();
     let primaries: fn(&SweepPoint) -> f64 = |point| point.primaries[0].max_over_mean;
     let copies: fn(&SweepPoint) -> f64 = |point| point.copies[0].max_over_mean;
-    for (what, value) in [("primaries", primaries), ("copies", copies)] {
+    for (what, value) in [("primaries", primaries), ("replicas", copies)] {
         let found = sweep::diminishing_from(&pairs(points, value), args.gain);
         notes.push(match found {
             Some(vnodes) => format!(
-                "{what}: from {vnodes} vnodes on, no doubling lowers the overload by {part} % of itself"
+                "{what}: beyond {vnodes} vnodes, doubling reduces the overload by less than \
+                 {part} %"
             ),
             None => format!(
-                "{what}: the last doubling, to {} vnodes, still pays: the point lies beyond the sweep",
+                "{what}: the last doubling, to {} vnodes, still improves balance; raise \
+                 --vnodes-max to find the limit",
                 args.vnodes_max
             ),
         });
@@ -238,21 +242,22 @@ fn remarks(args: &Args, scene: &Scene, points: &[(SweepPoint, f64)]) -> Vec<Stri
     let floor = theory::share_variation_floor(nodes, partitions);
     if points.iter().any(|(point, _)| expected(scene, point).is_some()) {
         notes.push(format!(
-            "however many random tokens: a partition goes to one node, so {partitions} partitions on \
-             {nodes} nodes keep a deviation of about sqrt((S-1)/Q) = {floor:.3}"
+            "partitions are indivisible, so with any number of random tokens, {partitions} \
+             partitions on {nodes} nodes have a CV of at least about sqrt((S-1)/Q) = {floor:.3}"
         ));
     }
     let keys = scene.loads.total().keys / u64::from(nodes.max(1));
     if keys > 0 {
         notes.push(format!(
-            "a node has {keys} keys as a primary; chance alone makes such a count deviate by {:.2} %",
+            "each node is the primary for about {keys} keys; sampling noise alone varies that \
+             count by {:.2} %",
             100.0 / (keys as f64).sqrt()
         ));
     }
     if let [.., (last, _), (balanced, _)] = points {
         notes.push(format!(
-            "the balanced policy reaches {:.3} (primaries) and {:.3} (copies) with a snapshot of {}; \
-             random tokens at {} vnodes reach {:.3} and {:.3} with {}",
+            "the balanced policy reaches {:.3} (primaries) and {:.3} (replicas) with a ring \
+             snapshot of {}; random tokens at {} vnodes reach {:.3} and {:.3} with {}",
             balanced.primaries[0].max_over_mean,
             balanced.copies[0].max_over_mean,
             in_bytes(balanced.snapshot_bytes as u64),
@@ -274,21 +279,21 @@ fn charts(scene: &Scene, points: &[(SweepPoint, f64)]) -> Vec<String> {
     let balanced = points.last().map(|(point, _)| point.primaries[0].max_over_mean);
     let overload = [
         line("primaries", false, &|point| Some(point.primaries[0].max_over_mean)),
-        line("copies", false, &|point| Some(point.copies[0].max_over_mean)),
-        line("worst draw", true, &|point| Some(point.primaries_worst)),
+        line("replicas", false, &|point| Some(point.copies[0].max_over_mean)),
+        line("worst ring", true, &|point| Some(point.primaries_worst)),
         line("balanced policy", true, &|_| balanced),
     ];
     let variation = [
         line("measured", false, &|point| Some(point.primaries[0].variation)),
         line("expected", true, &|point| expected(scene, point)),
     ];
-    let name = "vnodes per node of weight 1";
+    let name = "vnodes per unit of weight";
     let doubling = [Axis::Doubling; 2];
     let even = [Axis::Doubling, Axis::Even];
-    let title = "Busiest node over the mean, by keys";
+    let title = "Keys on the busiest node, relative to the mean";
     vec![
         chart::lines(title, name, &overload, doubling, |y| format!("{y:.0}")),
-        chart::lines("Deviation of primaries over the mean", name, &variation, even, |y| {
+        chart::lines("Coefficient of variation of primaries", name, &variation, even, |y| {
             format!("{y:.2}")
         }),
     ]
@@ -297,6 +302,6 @@ fn charts(scene: &Scene, points: &[(SweepPoint, f64)]) -> Vec<String> {
 fn parse_part(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(part) if part > 0.0 && part < 1.0 => Ok(part),
-        _ => Err("a part lies between 0 and 1".to_owned()),
+        _ => Err("expected a number between 0 and 1, exclusive".to_owned()),
     }
 }

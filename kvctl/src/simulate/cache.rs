@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::chart::{self, Axis, Series};
 use super::settings::{PolicyArg, PolicyArgs, refused};
-use super::study::{Cell, Sheet, Study};
+use super::study::{Cell, Sheet, Study, label};
 use super::workload::{Keys, Sizes, Synthetic};
 use crate::exit::Failure;
 use crate::progress::Progress;
@@ -21,25 +21,25 @@ pub struct Args {
     /// Number of cache servers.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(2..=1000))]
     pub servers: u32,
-    /// Keys that each server can hold.
+    /// Capacity of each server, in keys.
     #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub capacity: u32,
     /// Number of keys.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub keys: u64,
-    /// Requests; the change comes after half of them.
+    /// Number of requests; the server joins or leaves halfway through.
     #[arg(long, default_value_t = 4_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub requests: u64,
-    /// Exponent of Zipf's law.
+    /// Exponent of the Zipf distribution.
     #[arg(long, default_value_t = 0.99)]
     pub zipf_exponent: f64,
-    /// Stretches of time that the hit ratio is shown for.
+    /// Number of time windows to report the hit ratio for.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(2..=10_000))]
     pub windows: u32,
-    /// Start of all pseudo-random sequences.
+    /// Random seed.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// Partitions of the ring.
+    /// Number of partitions, a power of two.
     #[arg(long, default_value_t = 4096)]
     pub partitions: u32,
     #[command(flatten)]
@@ -79,7 +79,7 @@ pub fn study(args: &Args) -> Result<Study, Failure> {
             plans.push((strategy.name(), event, placer, after));
         }
     }
-    let progress = Progress::quiet(args.requests * plans.len() as u64, "requests answered");
+    let progress = Progress::quiet(args.requests * plans.len() as u64, "requests simulated");
     // Each on a thread of its own: a cache needs its requests in their order.
     let runs: Vec<Run> = thread::scope(|scope| {
         let running: Vec<_> = plans
@@ -149,7 +149,7 @@ fn shown(args: &Args, runs: &[Run]) -> Study {
     }
     Study {
         name: "cache",
-        title: format!("Hit ratio of {} LRU caches when one goes or comes", args.servers),
+        title: format!("Hit ratio of {} LRU caches when a server joins or leaves", args.servers),
         lead: LEAD.to_owned(),
         settings: json!({
             "servers": args.servers, "capacity": args.capacity, "keys": args.keys,
@@ -209,19 +209,19 @@ fn summary(runs: &[Run], half: usize) -> Sheet {
 
 fn remark(run: &Run, half: usize) -> String {
     format!(
-        "{}: a server {}, hits fall from {:.1} % to {:.1} % in the window after, and what is behind the \
-         caches gets {:.2} times its load",
+        "{}: when a server {}, the hit ratio falls from {:.1} % to {:.1} % in the next window, \
+         and the backend receives {:.2} times its previous load",
         run.scheme,
-        run.event,
+        label(run.event),
         run.ratio(half - 1) * 100.0,
         run.ratio(half) * 100.0,
         run.load_behind(half),
     )
 }
 
-const LEAD: &str = "For people who run a cache; the store itself is none. Modulo finds nearly every key \
-    at another server after the change, so the fleet starts cold; on the ring only the keys of the one \
-    server do.";
+const LEAD: &str = "This simulation models a fleet of external caches, not ringkv itself. With \
+    modulo hashing, nearly every key maps to a different server after the change, so the whole \
+    fleet starts cold. With a ring, only the keys of one server move.";
 
 fn charts(runs: &[Run]) -> Vec<String> {
     let chart = |event: &'static str, title: &str| {
@@ -238,7 +238,7 @@ fn charts(runs: &[Run]) -> Vec<String> {
         })
     };
     vec![
-        chart("goes", "Hit ratio when one server goes"),
-        chart("comes", "Hit ratio when one comes"),
+        chart("goes", "Hit ratio when a server leaves"),
+        chart("comes", "Hit ratio when a server joins"),
     ]
 }

@@ -25,7 +25,7 @@ const DRAWN_MAX: (u32, usize) = (128, 8);
 pub struct Args {
     #[command(flatten)]
     pub event: EventArgs,
-    /// Weight of the node that joins.
+    /// Weight of the joining node.
     #[arg(long, default_value_t = 1, requires = "join")]
     pub weight: u32,
     #[command(flatten)]
@@ -36,7 +36,7 @@ pub struct Args {
     pub workload: WorkloadArgs,
     #[command(flatten)]
     pub live: LiveArgs,
-    /// Keys that are checked one by one against the plain ring rule.
+    /// Number of sampled keys to check individually against the ring diff.
     #[arg(long, default_value_t = 10_000)]
     pub proof_keys: u64,
 }
@@ -45,19 +45,19 @@ pub struct Args {
 #[derive(Clone, Debug, Default, clap::Args)]
 #[group(required = true, multiple = false)]
 pub struct EventArgs {
-    /// A node comes, into this zone; default: the zone with the least weight.
+    /// Add a node to this zone [default: the zone with the lowest total weight].
     #[arg(long, value_name = "ZONE", num_args = 0..=1)]
     pub join: Option<Option<Zone>>,
-    /// A node gives everything away.
+    /// Drain this node.
     #[arg(long, value_name = "NODE")]
     pub drain: Option<NodeName>,
-    /// A node dies.
+    /// Fail this node.
     #[arg(long, value_name = "NODE")]
     pub fail: Option<NodeName>,
-    /// All nodes of a zone die.
+    /// Fail all nodes in this zone.
     #[arg(long, value_name = "ZONE")]
     pub lose_zone: Option<Zone>,
-    /// A node gets another weight.
+    /// Change the weight of a node.
     #[arg(long, value_name = "NODE=WEIGHT", value_parser = parse_reweight)]
     pub reweight: Option<(NodeName, Weight)>,
 }
@@ -102,9 +102,10 @@ pub fn study(globals: &Globals, args: &Args) -> Result<Study, Failure> {
     })
 }
 
-const LEAD: &str = "What moves beside what has to: the expectation is the sum of what each growing \
-    node's fair share grows by, the least is the fewest copies that any way to the same loads moves. \
-    With random tokens one draw lies around the expectation, not below it.";
+const LEAD: &str = "Actual data movement compared with the necessary movement. The expected value \
+    is the total increase in fair share over all nodes whose share grows. The minimum is the \
+    fewest replicas that any plan must move to reach the same loads. With random tokens, a single \
+    ring can fall on either side of the expected value.";
 
 fn title(change: &Change) -> String {
     match change {
@@ -123,14 +124,14 @@ fn change_of(args: &Args, scene: &Scene) -> Result<Change, Failure> {
     Ok(match event {
         EventArgs { join: Some(zone), .. } => {
             let zone = zone.or_else(|| scene.lightest_zone());
-            let zone = zone.ok_or_else(|| Failure::usage("no node may own data"))?;
+            let zone = zone.ok_or_else(|| Failure::usage("no node is eligible to own data"))?;
             Change::Join(NodeSpec { zone, ..newcomer(args, scene)? })
         }
         EventArgs { drain: Some(name), .. } => Change::Drain(name),
         EventArgs { fail: Some(name), .. } => Change::Fail(name),
         EventArgs { lose_zone: Some(zone), .. } => Change::LoseZone(zone),
         EventArgs { reweight: Some((name, weight)), .. } => Change::Reweight(name, weight),
-        EventArgs { .. } => return Err(Failure::usage("name a change, such as --join")),
+        EventArgs { .. } => return Err(Failure::usage("specify a change, such as --join")),
     })
 }
 
@@ -314,7 +315,8 @@ impl Seen<'_> {
         let diff = &self.transition.diff;
         let mut notes = vec![
             format!(
-                "{} of {} partitions change, {} move as copies; the fewest possible is {} copies",
+                "{} of {} partitions change and {} of replica data moves; the minimum is {} \
+                 replicas",
                 diff.partitions.len(),
                 self.partitions(),
                 in_bytes(self.movement.copies.bytes),
@@ -322,13 +324,13 @@ impl Seen<'_> {
             ),
             if proof.holds() {
                 format!(
-                    "of {} keys checked one by one, {} move, none of them outside the difference of \
-                     the rings",
+                    "of {} keys checked individually, {} move, and none of them is outside the \
+                     ring diff",
                     proof.keys, proof.moved
                 )
             } else {
                 format!(
-                    "DEFECT: {} keys move outside the difference, {} inside do not",
+                    "BUG: {} keys outside the ring diff move, and {} keys inside it do not",
                     proof.moved_outside, proof.stayed_inside
                 )
             },
@@ -342,20 +344,22 @@ impl Seen<'_> {
                 stage.primaries.iter().filter_map(grown).fold(0.0, f64::max)
             };
             notes.push(format!(
-                "until the copies are made anew, the survivor hit hardest has {:.2} times its \
-                 requests as a primary; {} partitions have no majority",
+                "until the replicas are rebuilt, the hardest-hit survivor serves {:.2} times \
+                 its previous requests as a primary; {} partitions have no majority",
                 growth(&self.at_once),
                 self.at_once.without_majority,
             ));
         }
         if self.movement.without_source > 0 {
             let count = self.movement.without_source;
-            notes.push(format!("{count} copies cannot be made anew: no owner of them is left"));
+            notes.push(format!(
+                "{count} replicas cannot be rebuilt: their partitions have no surviving owner"
+            ));
         }
         let (covered, covered_after) = (least_zones(&self.before), least_zones(&self.after));
         if covered_after < covered {
             notes.push(format!(
-                "afterwards some partition stands in {covered_after} zones only, instead of {covered}"
+                "afterwards, some partitions span only {covered_after} zones instead of {covered}"
             ));
         }
         notes
@@ -364,7 +368,7 @@ impl Seen<'_> {
     fn charts(&self) -> Vec<String> {
         let Transition { before, after, dead, .. } = self.transition;
         let (then, name) =
-            if dead.is_empty() { (&self.after, "after") } else { (&self.at_once, "at once") };
+            if dead.is_empty() { (&self.after, "after") } else { (&self.at_once, "before repair") };
         let nodes: BTreeMap<NodeId, &NodeSpec> =
             before.nodes().iter().chain(after.nodes()).map(|node| (node.id, node)).collect();
         let total: u64 = self.before.primaries.values().map(|load| load.millirequests).sum();
@@ -377,7 +381,7 @@ impl Seen<'_> {
             .map(|(id, node)| (node.name.to_string(), [part(&self.before, id), part(then, id)]))
             .collect();
         columns.sort_by_cached_key(|(name, _)| by_number(name));
-        let title = "Requests at primaries, over the mean before";
+        let title = "Requests per primary, relative to the previous mean";
         let mut charts = vec![chart::columns(title, ["before", name], &columns)];
         let (partitions_max, nodes_max) = DRAWN_MAX;
         if before.partition_bits().count() <= partitions_max && nodes.len() <= nodes_max {
@@ -403,7 +407,7 @@ fn drawn_rings(before: &Ring, after: &Ring, nodes: &BTreeMap<NodeId, &NodeSpec>)
         }
     };
     let names: Vec<String> = named.iter().map(|(_, name)| name.clone()).collect();
-    let title = "Primary of each partition; marked where it changes";
+    let title = "Primary of each partition, with changes marked";
     chart::rings(title, &[circle("before", before), circle("after", after)], &names)
 }
 
@@ -432,8 +436,8 @@ fn proof_sheet(proof: &Proof<'_>) -> Sheet {
 }
 
 fn parse_reweight(text: &str) -> Result<(NodeName, Weight), String> {
-    let (name, weight) = text.split_once('=').ok_or("give NODE=WEIGHT")?;
+    let (name, weight) = text.split_once('=').ok_or("expected NODE=WEIGHT")?;
     let name = NodeName::parse(name).map_err(|error| error.to_string())?;
-    let weight = weight.parse().map_err(|_| "a weight is a whole number".to_owned())?;
+    let weight = weight.parse().map_err(|_| "the weight must be an integer".to_owned())?;
     Ok((name, Weight::new(weight).map_err(|error| error.to_string())?))
 }

@@ -66,7 +66,7 @@ impl KeyFile {
             }
             lines.found |= !records.is_empty();
             if !lines.found {
-                return Err(self.failure("there are no keys in it"));
+                return Err(self.failure("the file contains no keys"));
             }
             lines.reader.position().byte()
         };
@@ -94,13 +94,16 @@ fn is_heading(record: &ByteRecord) -> bool {
 
 fn parse(record: &ByteRecord) -> Result<Sample, String> {
     if record.len() != 3 {
-        return Err(format!("{} fields instead of key,bytes,qps", record.len()));
+        return Err(format!(
+            "expected the fields key,bytes,qps, but found {} fields",
+            record.len()
+        ));
     }
     let number = |place: usize, name: &str| {
         let text = String::from_utf8_lossy(&record[place]);
         match text.trim().parse::<f64>() {
             Ok(number) if (0.0..=NUMBER_MAX).contains(&number) => Ok(number),
-            _ => Err(format!("{name} is {text:?}, not a number from 0 to 10^12")),
+            _ => Err(format!("invalid {name} {text:?}: expected a number from 0 to 10^12")),
         }
     };
     let load = Load {
@@ -120,11 +123,14 @@ pub fn read_sizes(path: &Path) -> Result<Vec<u64>, String> {
         .enumerate()
         .map(|(place, line)| match line.trim().parse::<u64>() {
             Ok(bytes) if bytes as f64 <= NUMBER_MAX => Ok(bytes),
-            _ => Err(format!("{name}: line {}: {line:?} is no number of bytes", place + 1)),
+            _ => Err(format!(
+                "{name}: line {}: invalid size {line:?}: expected a number of bytes",
+                place + 1
+            )),
         })
         .collect();
     match sizes {
-        Ok(sizes) if sizes.is_empty() => Err(format!("{name} holds no sizes")),
+        Ok(sizes) if sizes.is_empty() => Err(format!("{name} contains no sizes")),
         other => other,
     }
 }
@@ -152,18 +158,18 @@ mod tests {
         assert_eq!(with[0].load, Load { keys: 1, bytes: 10, millirequests: 500 });
         for empty in [&b""[..], b"\n\n", b"key,bytes,qps\n"] {
             let failure = read(empty).expect_err("nothing can be said of no keys");
-            assert!(failure.message.ends_with("there are no keys in it"), "{failure}");
+            assert!(failure.message.ends_with("the file contains no keys"), "{failure}");
         }
     }
 
     #[test]
     fn what_is_wrong_is_named_with_its_line() {
         for (text, reason) in [
-            (&b"a,1,1\nb,2\n"[..], "line 2: 2 fields"),
-            (b"a,1,1\nb,-1,1\n", "line 2: bytes"),
-            (b"a,1,nan\n", "line 1: qps"),
-            (b"a,1,1e300\n", "line 1: qps"),
-            (b"a,many,1\n", "line 1: bytes"),
+            (&b"a,1,1\nb,2\n"[..], "line 2: expected the fields key,bytes,qps, but found 2"),
+            (b"a,1,1\nb,-1,1\n", "line 2: invalid bytes"),
+            (b"a,1,nan\n", "line 1: invalid qps"),
+            (b"a,1,1e300\n", "line 1: invalid qps"),
+            (b"a,many,1\n", "line 1: invalid bytes"),
         ] {
             let failure = read(text).expect_err("wrong");
             assert!(failure.message.contains(reason), "{}", failure.message);

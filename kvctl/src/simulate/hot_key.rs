@@ -20,10 +20,10 @@ pub struct Args {
     pub workload: WorkloadArgs,
     #[command(flatten)]
     pub live: LiveArgs,
-    /// The hot key's parts of all requests.
+    /// Comma-separated fractions of all requests that go to the hot key.
     #[arg(long, value_delimiter = ',', default_value = "0.2,0.4", value_parser = parse_share)]
     pub shares: Vec<f64>,
-    /// Vnodes of a node of weight 1.
+    /// Comma-separated vnode counts per unit of weight.
     #[arg(long, value_delimiter = ',', default_value = "100,1000")]
     pub vnodes: Vec<u32>,
     /// The hot key.
@@ -66,8 +66,9 @@ pub fn study(globals: &Globals, args: &Args) -> Result<Study, Failure> {
     })
 }
 
-const LEAD: &str = "One key has one partition and that one leader. Vnodes decide where it lies, not how \
-    much it is asked for. What helps is to let its replicas answer reads, to cache, and to limit.";
+const LEAD: &str = "A key belongs to one partition, which has one leader. Vnodes change where the \
+    key is stored, but not how many requests it receives. Follower reads, caching and rate limits \
+    reduce the load.";
 
 fn load(args: &Args, ring: &Ring, loads: &PartitionLoads, name: &str) -> Vec<Row> {
     let hash = key_hash(args.key.as_bytes());
@@ -114,8 +115,8 @@ fn remarks(rows: &[Row], owners: usize) -> Vec<String> {
             .collect();
         let even = of_share().map(|row| row.busiest.even).fold(0.0, f64::max);
         notes.push(format!(
-            "{:.0} % on one key: the busiest node has {}; it cannot have less than the key's own {:.0} %, \
-             {:.0} times the mean: vnodes do not help",
+            "{:.0} % of requests on one key: the busiest node serves {}; it cannot serve less \
+             than the key's own {:.0} %, or {:.0} times the mean, so vnodes do not help",
             share * 100.0,
             at_primaries.join(", "),
             share * 100.0,
@@ -123,8 +124,8 @@ fn remarks(rows: &[Row], owners: usize) -> Vec<String> {
         ));
     }
     notes.push(format!(
-        "follower reads divide the key's reads by its {owners} owners and no further; writes still go \
-         through the one leader"
+        "follower reads spread the key's reads over its {owners} replicas at most; writes still \
+         go through the leader"
     ));
     notes
 }
@@ -147,17 +148,17 @@ fn charts(rows: &[Row], owners: usize) -> Vec<String> {
     let at_all_owners = bars(|busiest| busiest.at_all_owners, part);
     vec![
         chart::bars(
-            "Busiest node's part of all requests; tick: the key alone",
+            "Busiest node's share of requests (tick: the hot key alone)",
             &at_primaries,
             percent,
         ),
-        chart::bars("The same with follower reads", &at_all_owners, percent),
+        chart::bars("Busiest node's share with follower reads", &at_all_owners, percent),
     ]
 }
 
 fn parse_share(text: &str) -> Result<f64, String> {
     match text.parse::<f64>() {
         Ok(share) if share > 0.0 && share < 1.0 => Ok(share),
-        _ => Err("a share lies between 0 and 1".to_owned()),
+        _ => Err("expected a number between 0 and 1, exclusive".to_owned()),
     }
 }

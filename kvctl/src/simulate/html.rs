@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::study::{Cell, Sheet, Study};
+use super::study::{Cell, Sheet, Study, label};
 
 const STYLE: &str = include_str!("report.css");
 
@@ -60,7 +60,7 @@ fn table(sheet: &Sheet) -> String {
     };
     let head = |(column, name): (usize, &String)| {
         let class = if is_number(column) { " class=\"n\"" } else { "" };
-        format!("<th{class}>{}</th>", escape(name))
+        format!("<th{class}>{}</th>", escape(&label(name)))
     };
     let head: String = sheet.columns.iter().enumerate().map(head).collect();
     let row = |row: &Vec<Cell>| {

@@ -24,6 +24,9 @@ pub struct Live {
 
 /// Asks every node of the cluster for the partitions that it leads.
 pub fn fetch(globals: &Globals) -> Result<Live, Failure> {
+    // `simulate` is otherwise offline, so endpoints and credentials are not settled yet.
+    let mut globals = globals.clone();
+    globals.settle_security()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime
         .map_err(|error| Failure::new(Exit::CheckFailed, format!("cannot start: {error}")))?;
@@ -42,14 +45,14 @@ async fn ask(client: &Client) -> Result<Live, Failure> {
         match answer {
             Ok(list) => collect(&mut reported, &list.partitions),
             Err(error) => {
-                notes.push(format!("{} says nothing of its partitions: {error}", node.name));
+                notes.push(format!("cannot get partition statistics from {}: {error}", node.name));
                 refusal = Some(error);
             }
         }
     }
     match refusal {
         Some(error) if notes.len() == nodes.len() => {
-            let hint = "without --from-cluster, keys are made up";
+            let hint = "omit --from-cluster to use generated keys";
             return Err(Failure::from(error).with_hint(hint));
         }
         Some(_) | None => {}
@@ -58,14 +61,13 @@ async fn ask(client: &Client) -> Result<Live, Failure> {
     let mut loads = PartitionLoads::new(ring.partition_bits());
     for (partition, stats) in &reported {
         if !loads.add_to(*partition, load_of(stats)?) {
-            let reason =
-                format!("a node leads partition {partition}, which the ring does not have");
+            let reason = format!("a node reports partition {partition}, which is not in the ring");
             return Err(Failure::new(Exit::CheckFailed, reason));
         }
     }
     let silent = ring.partition_bits().count() as usize - reported.len();
     if silent > 0 {
-        notes.push(format!("{silent} partitions were named by no node and count as empty"));
+        notes.push(format!("{silent} partitions were not reported by any node and count as empty"));
     }
     Ok(Live { ring, loads, notes })
 }

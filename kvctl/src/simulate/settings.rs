@@ -24,16 +24,16 @@ pub struct FleetArgs {
     /// Number of nodes.
     #[arg(long, default_value_t = 120)]
     pub nodes: u32,
-    /// Number of zones; nodes are dealt to them in turn.
+    /// Number of zones; nodes are assigned round-robin.
     #[arg(long, default_value_t = 3)]
     pub zones: u32,
-    /// Weights, dealt to the nodes of each zone in turn.
+    /// Comma-separated node weights, assigned round-robin within each zone.
     #[arg(long, value_delimiter = ',', default_value = "1")]
     pub weights: Vec<u32>,
     /// Number of partitions, a power of two.
     #[arg(long, default_value_t = 4096)]
     pub partitions: u32,
-    /// Copies of each partition.
+    /// Replication factor: the number of replicas per partition.
     #[arg(long, alias = "replication-factor", default_value_t = 3)]
     pub rf: u8,
 }
@@ -41,10 +41,10 @@ pub struct FleetArgs {
 /// How tokens are handed out.
 #[derive(Clone, Debug, clap::Args)]
 pub struct PolicyArgs {
-    /// How tokens are handed out.
+    /// Placement policy.
     #[arg(long, value_enum, default_value_t = PolicyArg::Balanced)]
     pub policy: PolicyArg,
-    /// Vnodes of a node of weight 1 under the random policy.
+    /// Vnodes per unit of weight; used only with --policy random.
     #[arg(long, default_value_t = 128)]
     pub vnodes: u32,
 }
@@ -52,9 +52,9 @@ pub struct PolicyArgs {
 /// A token policy on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum PolicyArg {
-    /// Allocated so that loads are even and little moves.
+    /// Assign partitions for even load and minimal movement.
     Balanced,
-    /// From hashes of the nodes' identities.
+    /// Derive tokens from hashes of the node IDs.
     Random,
 }
 
@@ -71,25 +71,25 @@ impl PolicyArg {
 /// The keys.
 #[derive(Clone, Debug, clap::Args)]
 pub struct WorkloadArgs {
-    /// Number of keys to make up.
+    /// Number of keys to generate.
     #[arg(long, default_value_t = 1_000_000, value_parser = parse_keys)]
     pub keys: u64,
-    /// Start of all pseudo-random sequences: keys, sizes, requests and node identities.
+    /// Random seed for keys, sizes, requests and node IDs.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// What keys look like and how often each is asked for.
+    /// Key and request distribution.
     #[arg(long, value_enum, default_value_t = Dist::Uniform)]
     pub dist: Dist,
-    /// Exponent of Zipf's law.
+    /// Exponent of the Zipf distribution.
     #[arg(long, default_value_t = 0.99)]
     pub zipf_exponent: f64,
-    /// Bytes of a value: N, lognormal:MEDIAN:SIGMA, or file:PATH with one size per line.
+    /// Value size in bytes: N, lognormal:MEDIAN:SIGMA, or file:PATH with one size per line.
     #[arg(long, default_value = "1024", value_parser = parse_sizes)]
     pub sizes: SizesArg,
-    /// Real keys from a file of lines `key,bytes,qps`, instead of made-up ones.
+    /// Read keys from a CSV file of `key,bytes,qps` instead of generating them.
     #[arg(long, value_name = "FILE", conflicts_with_all = MADE_UP)]
     pub input: Option<PathBuf>,
-    /// Threads; default: one for each core.
+    /// Number of threads [default: one per core].
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub threads: Option<u16>,
 }
@@ -97,11 +97,11 @@ pub struct WorkloadArgs {
 /// Keys on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Dist {
-    /// Pseudo-random keys, all asked for alike.
+    /// Random keys with equal request rates.
     Uniform,
-    /// Numbered keys, all asked for alike.
+    /// Sequential keys with equal request rates.
     Sequential,
-    /// Numbered keys, asked for by Zipf's law.
+    /// Sequential keys with Zipf-distributed request rates.
     Zipf,
 }
 
@@ -112,7 +112,7 @@ pub struct SizesArg(Sizes);
 /// Whether to look at the live cluster.
 #[derive(Clone, Debug, clap::Args)]
 pub struct LiveArgs {
-    /// Take ring, keys, bytes and request rates from the cluster at --endpoints.
+    /// Use the ring, key counts, sizes and request rates of the cluster at --endpoints.
     #[arg(long, conflicts_with_all = ["nodes", "zones", "weights", "partitions", "rf", "input"])]
     pub from_cluster: bool,
 }
@@ -272,12 +272,12 @@ impl Scene {
 fn parse_keys(text: &str) -> Result<u64, String> {
     match text.parse::<u64>() {
         Ok(keys) if (1..=1_000_000_000_000).contains(&keys) => Ok(keys),
-        _ => Err("a number of keys lies between 1 and 10^12".to_owned()),
+        _ => Err("expected a number from 1 to 10^12".to_owned()),
     }
 }
 
 fn parse_sizes(text: &str) -> Result<SizesArg, String> {
-    let wrong = || "sizes are N, lognormal:MEDIAN:SIGMA or file:PATH".to_owned();
+    let wrong = || "expected N, lognormal:MEDIAN:SIGMA or file:PATH".to_owned();
     if let Some(path) = text.strip_prefix("file:") {
         return read_sizes(&PathBuf::from(path)).map(Sizes::Listed).map(SizesArg);
     }

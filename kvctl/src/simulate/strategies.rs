@@ -16,22 +16,22 @@ use crate::input::parse_amount;
 /// Arguments of `simulate strategies`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
-    /// Number of nodes, all alike; one more comes, one of them goes.
+    /// Number of equally weighted nodes before one is added or removed.
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u32).range(2..=4095))]
     pub nodes: u32,
-    /// The node that goes: its place in the list, from 1; default: the middle.
+    /// Index of the node to remove, starting at 1 [default: the middle node].
     #[arg(long)]
     pub remove: Option<u32>,
-    /// Weights of as many nodes, for the question whether shares follow them.
+    /// Comma-separated weights, one per node, to test whether each strategy honours weights.
     #[arg(long, value_delimiter = ',', default_value = "1,2,4")]
     pub weights: Vec<u32>,
-    /// Partitions of the rings and of the fixed table.
+    /// Number of partitions in the rings and the fixed table.
     #[arg(long, default_value_t = 4096)]
     pub partitions: u32,
-    /// Vnodes of a node of weight 1 on the random ring.
+    /// Vnodes per unit of weight on the random ring.
     #[arg(long, default_value_t = 128)]
     pub vnodes: u32,
-    /// Amount of data, such as 24TiB, to say what the moved part of it is.
+    /// Total data size, such as 24TiB, to estimate how much data moves.
     #[arg(long, value_parser = parse_amount)]
     pub data: Option<u64>,
     #[command(flatten)]
@@ -91,7 +91,7 @@ pub fn study(args: &Args) -> Result<Study, Failure> {
     let outcomes = outcomes?;
     Ok(Study {
         name: "strategies",
-        title: format!("Ways to place keys, {} to {} nodes", args.nodes, args.nodes + 1),
+        title: format!("Placement strategies, {} to {} nodes", args.nodes, args.nodes + 1),
         lead: LEAD.to_owned(),
         settings: json!({
             "nodes": args.nodes, "removed": bench.place + 1, "weights": args.weights,
@@ -108,16 +108,20 @@ pub fn study(args: &Args) -> Result<Study, Failure> {
     })
 }
 
-const LEAD: &str = "One copy of each key, nodes of one weight. Moved is the part of all keys that has \
-    another owner after one node more or less; between others is the part of it that goes from one \
-    node that stays to another, which no change calls for. The tick is the expectation.";
+const LEAD: &str = "Each key has one replica, and all nodes have the same weight. \"Moved\" is \
+    the fraction of keys that change owner when a node is added or removed. \"Between others\" is \
+    the fraction that moves needlessly between nodes that stay. The tick marks the expected \
+    value.";
 
 fn place(args: &Args) -> Result<u32, Failure> {
     let number = args.remove.unwrap_or(args.nodes / 2);
     if (1..=args.nodes).contains(&number) {
         return Ok(number - 1);
     }
-    Err(Failure::usage(format!("--remove {number}: there are nodes 1 to {}", args.nodes)))
+    Err(Failure::usage(format!(
+        "invalid --remove {number}: expected an index from 1 to {}",
+        args.nodes
+    )))
 }
 
 /// The nodes in the order of their numbers, not of their identities.
@@ -284,14 +288,14 @@ fn remarks(args: &Args, outcomes: &[Outcome]) -> Vec<String> {
     let mut notes = Vec::new();
     for outcome in outcomes {
         let refusals = [outcome.strategy.refuses_removal(), outcome.strategy.refuses_weights()];
-        notes.extend(refusals.into_iter().flatten().map(|reason| format!("cannot: {reason}")));
+        notes.extend(refusals.into_iter().flatten().map(|reason| format!("unsupported: {reason}")));
     }
     let (nodes, partitions) = (args.nodes, args.partitions);
     let share = 1.0 / f64::from(nodes + 1);
     let variation = theory::share_variation_cut(nodes + 1, args.vnodes, partitions);
     notes.push(format!(
-        "one node more takes 1/{} = {:.3} % of the keys on average; with {} random vnodes and {partitions} \
-         partitions a single ring lies {:.3} % around that (one standard deviation)",
+        "an added node takes 1/{} = {:.3} % of the keys on average; with {} random vnodes and \
+         {partitions} partitions, the standard deviation between rings is {:.3} %",
         nodes + 1,
         share * 100.0,
         args.vnodes,
@@ -299,7 +303,8 @@ fn remarks(args: &Args, outcomes: &[Outcome]) -> Vec<String> {
     ));
     if partitions < nodes {
         notes.push(format!(
-            "{partitions} partitions are fewer than {nodes} nodes: rings and table leave nodes empty"
+            "there are fewer partitions ({partitions}) than nodes ({nodes}), so the rings and \
+             the fixed table leave some nodes empty"
         ));
     }
     notes
@@ -327,8 +332,8 @@ fn charts(args: &Args, outcomes: &[Outcome]) -> Vec<String> {
     );
     let busiest = bars(|outcome| Ok(outcome.spread.max_over_mean), |_| 1.0);
     vec![
-        chart::bars("Keys that move when a node comes", &joined, percent),
-        chart::bars("Keys that move when a node goes", &left, percent),
-        chart::bars("Busiest node over the mean", &busiest, |x| format!("{x:.2}")),
+        chart::bars("Keys moved when a node is added", &joined, percent),
+        chart::bars("Keys moved when a node is removed", &left, percent),
+        chart::bars("Busiest node relative to the mean", &busiest, |x| format!("{x:.2}")),
     ]
 }

@@ -86,6 +86,37 @@ fn key(column: &str) -> String {
     column.replace([' ', '-', '/'], "_")
 }
 
+/// How tables and reports show a column name or a text cell. JSON and CSV keep the stable name.
+pub(super) fn label(name: &str) -> String {
+    if let Some((scheme, event)) = name.split_once(", one ") {
+        return format!("{scheme}, one {}", label(event));
+    }
+    let label = match name {
+        "copies" => "replicas",
+        "copies max/mean" => "replicas max/mean",
+        "cv copies" => "cv replicas",
+        "copy keys" => "replica keys",
+        "copy bytes" => "replica bytes",
+        "copy requests" => "replica requests",
+        "copy bytes max/mean" => "replica bytes max/mean",
+        "copy bytes before" => "replica bytes before",
+        "copy bytes after" => "replica bytes after",
+        "least" => "minimum",
+        "of least" => "vs minimum",
+        "at once" => "before repair",
+        "zones at least" => "min zones",
+        "over the mean" => "vs mean",
+        "then over the mean" => "follower reads vs mean",
+        "misses then/before" => "misses after/before",
+        "off at most" => "max error",
+        "(asked for)" => "(target)",
+        "goes" => "leaves",
+        "comes" => "joins",
+        name => name,
+    };
+    label.to_owned()
+}
+
 impl Cell {
     /// Words.
     pub fn text(text: impl Into<String>) -> Self {
@@ -95,7 +126,8 @@ impl Cell {
     /// As people read it.
     pub fn for_people(&self) -> String {
         match self {
-            Self::Text(text) | Self::Measure(text) => text.clone(),
+            Self::Text(text) => label(text),
+            Self::Measure(text) => text.clone(),
             Self::Count(count) => count.to_string(),
             Self::Number(number, decimals) => format!("{number:.decimals$}"),
             Self::Percent(fraction, decimals) => format!("{:.decimals$} %", fraction * 100.0),
@@ -137,7 +169,7 @@ pub fn print_tables(globals: &Globals, study: &Study, name: Option<&str>) -> Res
         text.push_str(&format!("\n[{}]\n", sheet.name));
         let count = sheet.rows.len();
         if count > ROWS_PRINTED_MAX {
-            text.push_str(&format!("{count} rows: --sheet '{}'\n", sheet.name));
+            text.push_str(&format!("{count} rows; show them with --sheet '{}'\n", sheet.name));
         } else {
             text.push_str(&as_table(globals, sheet));
         }
@@ -152,14 +184,17 @@ pub fn print_tables(globals: &Globals, study: &Study, name: Option<&str>) -> Res
 }
 
 fn as_table(globals: &Globals, sheet: &Sheet) -> String {
-    let columns: Vec<&str> = sheet.columns.iter().map(String::as_str).collect();
+    let labels: Vec<String> = sheet.columns.iter().map(|column| label(column)).collect();
+    let columns: Vec<&str> = labels.iter().map(String::as_str).collect();
     let row = |row: &Vec<Cell>| row.iter().map(|cell| cell.for_people().into()).collect();
     globals.table(&columns, sheet.rows.iter().map(row).collect())
 }
 
 fn named<'a>(study: &'a Study, name: &str) -> Result<&'a Sheet, Failure> {
     let found = study.sheets.iter().find(|sheet| sheet.name == name);
-    found.ok_or_else(|| Failure::usage(format!("no sheet {name}; there are {}", names(study))))
+    found.ok_or_else(|| {
+        Failure::usage(format!("unknown sheet {name}; the sheets are {}", names(study)))
+    })
 }
 
 fn names(study: &Study) -> String {
@@ -200,7 +235,7 @@ pub fn print_csv(study: &Study, name: Option<&str>) -> Result<(), Failure> {
     output::raw(&bytes.map_err(|error| Failure::new(Exit::CheckFailed, error.to_string()))?)?;
     if name.is_none() && study.sheets.len() > 1 {
         output::note(&format!(
-            "note: this is sheet {}; --sheet takes {}",
+            "note: printed sheet {}; use --sheet to select one of {}",
             sheet.name,
             names(study)
         ));

@@ -60,14 +60,18 @@ impl Synthetic {
         let log_normal = match sizes {
             Sizes::LogNormal(median, sigma) => {
                 let law = (median > 0.0).then(|| LogNormal::new(median.ln(), sigma).ok()).flatten();
-                Some(law.ok_or("a log-normal size needs a median above zero and a finite sigma")?)
+                Some(
+                    law.ok_or("a log-normal size requires a median above zero and a finite sigma")?,
+                )
             }
             Sizes::Constant(_) | Sizes::Listed(_) => None,
         };
         let zipf = match keys {
             Keys::Zipf(exponent) => {
                 let law = Zipf::new(count as f64, exponent).ok();
-                Some(law.ok_or("Zipf's law needs at least one key and an exponent from zero")?)
+                Some(law.ok_or(
+                    "a Zipf distribution requires at least one key and a non-negative exponent",
+                )?)
             }
             Keys::Uniform | Keys::Sequential => None,
         };

@@ -1,4 +1,5 @@
 use std::fs;
+use std::net::TcpStream;
 
 use crate::support::{DevUp, free_port, is_alive, kvctl, signal, stderr, stdout, wait_for};
 
@@ -6,7 +7,7 @@ use crate::support::{DevUp, free_port, is_alive, kvctl, signal, stderr, stdout, 
 fn a_cluster_comes_up_loses_a_node_gets_it_back_and_goes() {
     let mut up = DevUp::start(&[]);
     up.wait_ready();
-    assert!(up.said().contains("founded cluster c1"), "{}", up.said());
+    assert!(up.said().contains("initialised cluster c1"), "{}", up.said());
     let pids: Vec<i32> = ["n1", "n2", "n3"].map(|name| up.pid(name).unwrap()).to_vec();
     assert!(pids.iter().all(|pid| is_alive(*pid)));
     for file in ["n1/data", "n1/log", "dev.json"] {
@@ -14,11 +15,11 @@ fn a_cluster_comes_up_loses_a_node_gets_it_back_and_goes() {
     }
 
     signal(pids[1], "KILL");
-    wait_for(|| up.said(), |said| said.contains("ended with signal 9"));
+    wait_for(|| up.said(), |said| said.contains("exited (signal 9)"));
     assert!(!is_alive(pids[1]), "a killed node stays dead");
     assert!(up.dev(&["stop", "n3"]).status.success());
-    let told = wait_for(|| up.said(), |said| said.contains("ended with exit code 0"));
-    assert!(told.contains("kvctl dev start n3 starts it again"), "{told}");
+    let told = wait_for(|| up.said(), |said| said.contains("exited (exit code 0)"));
+    assert!(told.contains("`kvctl dev start n3` to restart it"), "{told}");
     assert!(up.dev(&["start", "n3"]).status.success());
     let pids = [pids[0], pids[1], up.pid("n3").unwrap()];
 
@@ -43,6 +44,43 @@ fn a_cluster_comes_up_loses_a_node_gets_it_back_and_goes() {
 }
 
 #[test]
+fn redis_ports_are_printed_and_survive_restarts() {
+    let up = DevUp::start(&["--nodes", "2", "--redis"]);
+    up.wait_ready();
+    let [n1, n2, n3] = [2, 12, 22].map(|offset| format!("127.0.0.1:{}", up.port + offset));
+    let listens = |address: &str| TcpStream::connect(address).is_ok();
+    let printed = fs::read_to_string(up.dir.path().join("up.out")).unwrap();
+    assert!(printed.contains("REDIS"), "{printed}");
+    for address in [&n1, &n2] {
+        assert!(printed.contains(address) && listens(address), "{address}: {printed}");
+    }
+
+    assert!(up.dev(&["stop", "n2"]).status.success());
+    let started = stdout(&up.dev(&["start", "n2"]));
+    assert!(started.ends_with(&format!(" redis {n2}\n")) && listens(&n2), "{started}");
+    let added = up.dev(&["add", "-o", "json"]);
+    let added: serde_json::Value = serde_json::from_slice(&added.stdout).unwrap();
+    assert_eq!(added["redis_address"], n3.as_str());
+
+    let (dir, port) = up.into_dir();
+    let up = DevUp::start_in(dir, port, &[]);
+    up.wait_ready();
+    assert!(listens(&n1) && listens(&n2) && listens(&n3), "{}", up.said());
+}
+
+#[test]
+fn redis_is_off_by_default_and_cannot_be_added_to_an_existing_cluster() {
+    let up = DevUp::start(&["--nodes", "1"]);
+    up.wait_ready();
+    let printed = fs::read_to_string(up.dir.path().join("up.out")).unwrap();
+    assert!(!printed.contains("REDIS"), "{printed}");
+    let (dir, port) = up.into_dir();
+    let mut up = DevUp::start_in(dir, port, &["--redis"]);
+    assert_eq!(up.wait(), Some(2));
+    assert!(up.said().contains("was created without --redis"), "{}", up.said());
+}
+
+#[test]
 fn nodes_are_told_how_many_share_the_machine() {
     let up = DevUp::start(&["--nodes", "2"]);
     up.wait_ready();
@@ -61,14 +99,14 @@ fn a_directory_is_restarted_and_not_founded_again() {
     let (dir, port) = up.into_dir();
     let mut up = DevUp::start_in(dir, port, &[]);
     up.wait_ready();
-    assert!(!up.said().contains("founded"), "{}", up.said());
+    assert!(!up.said().contains("initialised cluster"), "{}", up.said());
     assert!(up.pid("n2").is_some_and(is_alive));
     assert!(up.pid("n3").is_none());
     assert_eq!(up.end(), Some(0));
     let (dir, port) = up.into_dir_after_end();
     let mut other = DevUp::start_in(dir, port, &["--nodes", "3"]);
     assert_eq!(other.wait(), Some(2));
-    assert!(other.said().contains("was made with --nodes 2, not 3"), "{}", other.said());
+    assert!(other.said().contains("was created with --nodes 2, not 3"), "{}", other.said());
 }
 
 #[test]
@@ -79,7 +117,7 @@ fn a_cluster_comes_up_again_without_the_nodes_that_have_left_it() {
     let (dir, port) = up.into_dir();
     let mut up = DevUp::start_in(dir, port, &[]);
     up.wait_ready();
-    assert!(up.said().contains("n1 ended by itself"), "{}", up.said());
+    assert!(up.said().contains("n1 shut down"), "{}", up.said());
     assert!(up.pid("n1").is_none() && up.pid("n2").is_some_and(is_alive));
     assert_eq!(up.end(), Some(0));
 }
@@ -90,7 +128,7 @@ fn a_second_watcher_is_refused() {
     up.wait_ready();
     let second = up.dev(&["up"]);
     assert_eq!(second.status.code(), Some(4));
-    assert!(stderr(&second).contains("another `dev up` runs"), "{}", stderr(&second));
+    assert!(stderr(&second).contains("another `kvctl dev up` is running"), "{}", stderr(&second));
     assert!(up.pid("n1").is_some_and(is_alive), "the first goes on");
 }
 
@@ -148,7 +186,7 @@ fn nodes_left_by_a_killed_watcher_are_taken_over() {
     let (dir, port) = up.into_dir_after_end();
     let mut up = DevUp::start_in(dir, port, &[]);
     up.wait_ready();
-    assert!(up.said().contains("n1 runs already"), "{}", up.said());
+    assert!(up.said().contains("n1 is already running"), "{}", up.said());
     assert_eq!(up.pid("n1"), Some(pid));
     assert_eq!(up.end(), Some(0));
     assert!(!is_alive(pid));
@@ -160,11 +198,11 @@ fn a_stubborn_node_is_killed_at_the_second_interrupt() {
     up.wait_ready();
     let pid = up.pid("n1").unwrap();
     up.interrupt();
-    wait_for(|| up.said(), |said| said.contains("ending all nodes"));
+    wait_for(|| up.said(), |said| said.contains("stopping all nodes"));
     up.interrupt();
     assert_eq!(up.wait(), Some(0));
     assert!(!is_alive(pid));
-    assert!(up.said().contains("does not leave: killed"), "{}", up.said());
+    assert!(up.said().contains("has not shut down; killing it"), "{}", up.said());
 }
 
 #[test]

@@ -61,18 +61,18 @@ pub fn draft() -> Value {
 const SHOWN: &str = "\
 staged       join n4 in zone z1
 base         epoch 1, digest 18a2ac9a0637f81fc4325fbf0fc53ca1
-copies       8 to move (minimum 8), 8.00 MiB
+copies       8 replicas to move (minimum 8), 8.00 MiB
 primaries    4 to change (minimum 3)
 duration     about 2 s
-balance      copies 1.00 -> 1.50, primaries 1.00 -> 1.00 (busiest node / mean)
+balance      replicas 1.00 -> 1.50, primaries 1.00 -> 1.00 (busiest node / mean)
 redundancy   3 copies in 3 zones, tolerates the loss of any one zone
 
-NODE  ZONE  COPIES   PRIMARIES  DATA               FREE DISK AFTER
-n1    z1    16 -> 8  6 -> 2     16.00 -> 8.00 MiB  ?
-n4    z1    0 -> 8   0 -> 4     0 B -> 8.00 MiB    56.00 MiB (43%)
+NODE  ZONE  REPLICAS  PRIMARIES  DATA               FREE DISK AFTER
+n1    z1    16 -> 8   6 -> 2     16.00 -> 8.00 MiB  ?
+n4    z1    0 -> 8    0 -> 4     0 B -> 8.00 MiB    56.00 MiB (43%)
 
-FROM  TO  COPIES  DATA
-n1    n4  8       8.00 MiB
+FROM  TO  REPLICAS  DATA
+n1    n4  8         8.00 MiB
 
 warning      zone z2 holds more (uneven-zones)
 warning      no answer from n3: the sizes above leave out what it holds
@@ -313,14 +313,14 @@ PLAN  PHASE   EPOCH  APPLIED               MOVES DONE  CHANGES
         "epoch        1, the new ring is not published\n",
         "moves        2 (minimum 8): 1 pending, 1 copying\n",
         "copied       1.00 KiB of 2.00 KiB, 512 B/s, 2 s left\n",
-        "5          n1    n4  copying  50%     2 s\n",
+        "5          n1    n4  copying  50%       2 s\n",
     ];
     for line in lines {
         assert!(shown.contains(line), "{line}\nis not in\n{shown}");
     }
     assert!(shown.lines().all(|line| line.len() <= 80), "{shown}");
     let wide = fake.prints(&["migrate", "show", "3", "-o", "wide"]);
-    let line = "512 B of 1.00 KiB  256 B/s  2 s   1         77         01234567@77    -             reset\n";
+    let line = "512 B of 1.00 KiB  256 B/s  2 s  1         77         01234567@77    -             reset\n";
     assert!(wide.contains(line), "{line}\nis not in\n{wide}");
 }
 
@@ -333,12 +333,12 @@ fn orders_and_limits_are_passed_on() {
         ("resume", "resumed"),
         ("cancel", "cancelled"),
         ("rollback", "started"),
-        ("end-grace", "is being finished"),
+        ("end-grace", "is finishing"),
         // The word of the release before.
-        ("finish", "is being finished"),
+        ("finish", "is finishing"),
     ];
     for (verb, done) in verbs {
-        let order = if done == "is being finished" { "end_grace" } else { verb };
+        let order = if done == "is finishing" { "end_grace" } else { verb };
         assert_eq!(fake.prints(&["migrate", verb, "--yes"]), format!("plan 3 {done}\n"));
         assert_eq!(fake.asked(ORDER), json!({ "order": order, "plan": null }));
     }
@@ -349,7 +349,7 @@ fn orders_and_limits_are_passed_on() {
         json!({ "copy_bytes_per_second": 32 << 20, "moves_per_node": 4, "grace_ms": 3_600_000 });
     fake.answers("GET_v1_admin_settings", &settings);
     fake.answers("POST_v1_admin_settings", &settings);
-    let shown = "copy rate    32.00 MiB/s into and out of each node\n\
+    let shown = "copy rate    32.00 MiB/s per node and direction\n\
                  moves        4 at a time per node\n\
                  grace        60 min\n";
     assert_eq!(fake.prints(&["migrate", "throttle"]), shown);
@@ -376,7 +376,7 @@ fn orders_and_limits_are_passed_on() {
     assert!(fake.prints(&["settings"]).ends_with(
         "repair       after a node has been down for 10 min\n\
          membership   3 voters, if there are enough nodes\n\
-         scrub        all copies are compared every 7 days\n"
+         scrub        all replicas are compared every 7 days\n"
     ));
     fake.prints(&["settings", "--repair-after", "0", "--membership-voters", "5"]);
     let want = json!({
@@ -443,11 +443,11 @@ fn rings_of_made_up_nodes_are_compared_without_a_cluster() {
     assert!(output.status.success(), "{}", stderr(&output));
     let printed = stdout(&output);
     let heading = "\
-rings        epoch 1 -> 2, 120 -> 121 nodes, 4096 partitions x 3 copies
-copies       99 move (minimum 99), 0.81% of all
+rings        epoch 1 -> 2, 120 -> 121 nodes, 4096 partitions x 3 replicas
+copies       99 replicas move (minimum 99), 0.81% of all
 ";
     assert!(printed.starts_with(heading), "{printed}");
-    assert!(printed.contains("594.00 GiB move of 72.00 TiB"), "{printed}");
+    assert!(printed.contains("594.00 GiB of 72.00 TiB moves"), "{printed}");
     assert_eq!(stdout(&run(&["--synthetic", "120..121", "--bytes", "24TiB"])), printed);
     let json: Value =
         serde_json::from_slice(&run(&["--synthetic", "4..5", "-o", "json"]).stdout).unwrap();

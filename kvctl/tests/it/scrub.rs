@@ -1,4 +1,4 @@
-//! Following a comparison of all copies.
+//! Following a comparison of all replicas.
 
 use serde_json::json;
 
@@ -10,5 +10,5 @@ fn a_scrub_outlasts_an_election() {
     let fake = Fake::new();
     fake.answers("POST_v1_admin_scrub", &found(0));
     fake.answers("GET_v1_admin_scrub", &found(4));
-    assert_eq!(fake.prints(&["scrub"]), "4 partitions compared: all copies are identical\n");
+    assert_eq!(fake.prints(&["scrub"]), "4 partitions compared: all replicas are identical\n");
 }

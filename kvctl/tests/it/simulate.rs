@@ -132,17 +132,17 @@ fn a_file_of_keys_is_replayed_and_a_bad_one_named_with_its_line() {
     std::fs::write(&bad, "a,1,1\nb,x,1\n").unwrap();
     let output = simulate(&["change", "--join", "--input", bad.to_str().unwrap()]);
     assert_eq!(output.status.code(), Some(2));
-    assert!(stderr(&output).contains("line 2: bytes"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("line 2: invalid bytes"), "{}", stderr(&output));
 }
 
 #[test]
 fn every_format_holds_the_same_numbers() {
     let command = [&["change", "--join"], SMALL].concat();
     let table = stdout(&simulate(&command));
-    assert!(table.contains("[movement]") && table.contains("of the rings"), "{table}");
+    assert!(table.contains("[movement]") && table.contains("the ring diff"), "{table}");
     let csv = simulate(&[&command, &["-o", "csv"][..]].concat());
     assert!(stdout(&csv).starts_with("what,partitions,keys,bytes"), "{}", stdout(&csv));
-    assert!(stderr(&csv).contains("--sheet takes movement, stages"), "{}", stderr(&csv));
+    assert!(stderr(&csv).contains("--sheet to select one of movement, stages"), "{}", stderr(&csv));
     let rows = stdout(&simulate(&[&command, &["-o", "csv", "--sheet", "nodes"][..]].concat()));
     assert_eq!(rows.lines().count(), 1 + 10);
     assert_eq!(simulate(&[&command, &["--sheet", "no"][..]].concat()).status.code(), Some(2));
@@ -157,7 +157,7 @@ fn the_report_is_one_document_that_needs_nothing_else() {
     let output = simulate(&[&["report", "--file", path.to_str().unwrap()], &fleet[..]].concat());
     assert!(output.status.success(), "{}", stderr(&output));
     let html = std::fs::read_to_string(path).unwrap();
-    for part in ["<h1>", "Balance against vnodes", "zone z1 is lost", "A hot key", "</html>"] {
+    for part in ["<h1>", "Balance by vnode count", "zone z1 is lost", "A hot key", "</html>"] {
         assert!(html.contains(part), "{part}");
     }
     assert!(
@@ -298,7 +298,12 @@ fn the_live_clusters_ring_and_rates_are_taken() {
     let study =
         json(&["change", "--join", "--from-cluster", "--endpoints", &format!("http://{address}")]);
     assert_eq!(study["settings"]["cluster"]["epoch"], 1);
-    assert!(study["notes"][0].as_str().unwrap().starts_with("1 partitions were named by no node"));
+    assert!(
+        study["notes"][0]
+            .as_str()
+            .unwrap()
+            .starts_with("1 partitions were not reported by any node")
+    );
     assert_eq!(study["sheets"]["proof"][0]["moved_outside"], 0);
     let rows = study["sheets"]["nodes"].as_array().unwrap();
     let keys: f64 = rows.iter().map(|row| number(&row["primary_keys_before"])).sum();

@@ -228,9 +228,9 @@ fn a_cluster_that_was_not_founded_names_the_command() {
     let nobody = format!("127.0.0.1:{}", port + 10);
     let early = run(&["init", "--endpoints", &format!("{client},{nobody}")]);
     assert_eq!(early.status.code(), Some(7), "{}", stderr(&early));
-    let silent = format!("no answer from http://{nobody};");
+    let silent = format!("no response from http://{nobody};");
     assert!(stderr(&early).contains(&silent), "{}", stderr(&early));
-    assert!(stderr(&early).contains("start kvnode there first"), "{}", stderr(&early));
+    assert!(stderr(&early).contains("start kvnode at each endpoint first"), "{}", stderr(&early));
     assert!(stdout(&run(&["status"])).contains("not initialised"));
 
     std::fs::create_dir_all(dir.path().join("answers")).unwrap();
@@ -241,7 +241,7 @@ fn a_cluster_that_was_not_founded_names_the_command() {
     answers(status_of(false));
     let init = run(&["init", "--replication-factor", "1", "--timeout", "500ms"]);
     assert!(init.status.success(), "{}", stderr(&init));
-    assert!(stderr(&init).contains("not all partitions have a leader"), "{}", stderr(&init));
+    assert!(stderr(&init).contains("some partitions have no leader"), "{}", stderr(&init));
     std::fs::remove_file(dir.path().join("founded")).unwrap();
     answers(status_of(true));
     let init = run(&["init", "--replication-factor", "1"]);

@@ -41,7 +41,10 @@ pub fn free_port() -> u16 {
     loop {
         let port = 20_000 + (spread + NEXT.fetch_add(50, Ordering::Relaxed)) % 10_000;
         let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
-        if [0, 1, 10, 11, 20, 21, 30, 31].into_iter().all(|step| is_free(port + step)) {
+        if [0, 1, 2, 10, 11, 12, 20, 21, 22, 30, 31, 32]
+            .into_iter()
+            .all(|step| is_free(port + step))
+        {
             return port;
         }
     }
@@ -107,7 +110,7 @@ impl DevUp {
     }
 
     pub fn wait_ready(&self) {
-        wait_for(|| self.said(), |said| said.contains("ctrl-c ends all nodes"));
+        wait_for(|| self.said(), |said| said.contains("Ctrl-C to stop all nodes"));
         let printed = || fs::read_to_string(self.dir.path().join("up.out")).unwrap_or_default();
         wait_for(printed, |out| out.contains("CLIENT"));
     }

@@ -43,7 +43,10 @@ fn work_that_takes_long_is_told_with_amount_rate_and_time_left() {
     terminal.interrupt();
     assert_eq!(terminal.wait().code(), Some(130));
     let left = terminal.picture();
-    assert!(left.lines[0].starts_with("kvctl: interrupted; the cluster continues"), "{left:?}");
+    assert!(
+        left.lines[0].starts_with("kvctl: interrupted; the scrub or repair continues"),
+        "{left:?}"
+    );
     assert!(left.has("`kvctl scrub --status`"), "{left:?}");
 }
 
@@ -62,15 +65,15 @@ fn a_status_is_drawn_in_place_with_its_age_until_somebody_ends_it() {
     let seen = wait_for(|| terminal.picture(), |seen| seen.has("n2 (z2) is down"));
     let heads = seen.lines.iter().filter(|line| line.starts_with("available"));
     assert_eq!(heads.count(), 1, "{seen:?}");
-    assert!(seen.has("q ends this"), "{seen:?}");
+    assert!(seen.has("press q to quit"), "{seen:?}");
 
     assert_eq!(fake.stop().status.code(), Some(0));
-    let seen = wait_for(|| terminal.picture(), |seen| seen.has("NO ANSWER"));
+    let seen = wait_for(|| terminal.picture(), |seen| seen.has("NO RESPONSE"));
     assert!(seen.has("n2 (z2) is down"), "what was known last: {seen:?}");
     terminal.press(b'q');
     assert_eq!(terminal.wait().code(), Some(0));
     let left = terminal.picture();
-    assert!(left.lines[0].starts_with("NO ANSWER") && !left.has("q ends this"), "{left:?}");
+    assert!(left.lines[0].starts_with("NO RESPONSE") && !left.has("press q to quit"), "{left:?}");
     assert!(terminal.bytes().contains("\x1b[?1049l"), "the terminal has its old screen again");
 }
 

@@ -138,7 +138,10 @@ fn a_dead_node_is_complained_about_once() {
     status.nodes[1].state = NodeState::Removed;
     assert_eq!(seen(&nodes(&status)), (Verdict::Pass, "all 2 are up"));
     status.availability.partitions_without_leader = 3;
-    assert_eq!(seen(&partitions(&status)), (Verdict::Fail, "3 of 4 have no leader: unavailable"));
+    assert_eq!(
+        seen(&partitions(&status)),
+        (Verdict::Fail, "3 of 4 have no leader and are unavailable")
+    );
 }
 
 #[test]
@@ -154,12 +157,12 @@ fn each_copy_is_where_the_ring_has_it_or_the_node_is_named() {
     }
     status.alarms = vec![Alarm { code: "bad-view".to_owned(), detail: "n3: odd".to_owned() }];
     let line = replicas(&status, &ring, &none);
-    assert_eq!(seen(&line), (Verdict::Fail, "n2 does not vote in 1 of its partitions (3)"));
+    assert_eq!(seen(&line), (Verdict::Fail, "n2 is not a voter in 1 of its partitions (3)"));
     let line = old_copies(&status, &ring, &none);
-    assert_eq!(seen(&line), (Verdict::Fail, "n2 holds 1 that no plan needs (9)"));
+    assert_eq!(seen(&line), (Verdict::Fail, "n2 has 1 that no plan needs (9)"));
     assert_eq!(seen(&epochs(&status)), (Verdict::Fail, "n3 is at epoch 7"));
     assert_eq!(seen(&clocks(&status)), (Verdict::Fail, "the clock of n3 is 98 s ahead"));
-    assert_eq!(seen(&disks(&status)), (Verdict::Warn, "n3 has 3 B free, 3 %"));
+    assert_eq!(seen(&disks(&status)), (Verdict::Warn, "n3 has only 3 B free (3%)"));
     assert_eq!(seen(&alarms(&status)), (Verdict::Fail, "bad-view: n3: odd"));
     // While a plan moves copies they may be in two places.
     let mut copied = a_move(9, "copying", false);
@@ -170,7 +173,7 @@ fn each_copy_is_where_the_ring_has_it_or_the_node_is_named() {
         copied["gain"] = json!(gain);
         let moving = told(&[plan(1, "moving", json!([copied]))]);
         let line = old_copies(&status, &ring, &moving);
-        assert_eq!(seen(&line), (Verdict::Pass, "none; new copies under way: 1"));
+        assert_eq!(seen(&line), (Verdict::Pass, "none; new replicas in progress: 1"));
     }
 }
 
@@ -180,10 +183,10 @@ fn fewer_zones_than_copies_deserve_a_look() {
     let mut status = status(&ring);
     status.redundancy.zones_achieved_min = 2;
     let line = zones(&status, &ring);
-    assert_eq!(seen(&line), (Verdict::Fail, "3 copies of each partition, in 2 of 3 zones"));
+    assert_eq!(seen(&line), (Verdict::Fail, "3 replicas per partition, in 2 of 3 zones"));
     status.redundancy.zones_possible = 2;
     let line = zones(&status, &ring);
-    assert_eq!(seen(&line), (Verdict::Warn, "3 copies of each partition, in 2 zones"));
+    assert_eq!(seen(&line), (Verdict::Warn, "3 replicas per partition, in 2 zones"));
 }
 
 #[test]
@@ -195,7 +198,7 @@ fn a_grace_passes_a_pause_warns_and_a_blocked_plan_fails() {
     let line = plans(&status, &told(std::slice::from_ref(&grace)));
     assert_eq!(
         seen(&line),
-        (Verdict::Pass, "plan 1 serves, old copies stay until 2023-11-14T22:13:20Z")
+        (Verdict::Pass, "plan 1 is in effect, old replicas are kept until 2023-11-14T22:13:20Z")
     );
     // A node is down, and the deletion of old copies waits for it: that the node is down is told elsewhere.
     let mut waiting = a_move(3, "blocked", true);
@@ -206,7 +209,7 @@ fn a_grace_passes_a_pause_warns_and_a_blocked_plan_fails() {
     grace["moves"] = json!([waiting]);
     assert_eq!(
         seen(&plans(&status, &told(&[grace]))),
-        (Verdict::Warn, "plan 1 cannot delete its old copies yet (1): `kvctl migrate why`")
+        (Verdict::Warn, "plan 1 cannot delete its old replicas yet (1): `kvctl migrate why`")
     );
     let mut paused = plan(1, "moving", moves("copying"));
     paused["paused"] = json!(true);
@@ -221,7 +224,7 @@ fn a_grace_passes_a_pause_warns_and_a_blocked_plan_fails() {
     let line = plans(&status, &told(&[slow]));
     assert_eq!(
         seen(&line),
-        (Verdict::Warn, "copies of plan 1 are paused: `kvctl migrate throttle`")
+        (Verdict::Warn, "transfers of plan 1 are paused: `kvctl migrate throttle`")
     );
     let line = plans(&status, &told(&[plan(1, "moving", moves("blocked"))]));
     assert_eq!(seen(&line), (Verdict::Fail, "1 moves of plan 1 are blocked: `kvctl migrate why`"));
@@ -233,20 +236,26 @@ fn a_move_without_a_comparison_fails_unless_a_later_plan_speaks_for_its_partitio
         plan(id, "finished", json!([a_move(partition, "done", is_compared)]))
     };
     let taken_back = told(&[finished(2, 5, true), finished(1, 5, false)]);
-    assert_eq!(seen(&digests(&taken_back)), (Verdict::Pass, "all copies agreed after 1 move"));
+    assert_eq!(seen(&digests(&taken_back)), (Verdict::Pass, "all replicas matched after 1 move"));
     let forgotten = told(&[finished(2, 6, true), finished(1, 5, false)]);
-    assert_eq!(seen(&digests(&forgotten)), (Verdict::Fail, "partition 5 of plan 1"));
+    assert_eq!(
+        seen(&digests(&forgotten)),
+        (Verdict::Fail, "partition 5 was not verified after plan 1")
+    );
 }
 
 #[test]
 fn moves_that_were_not_compared_yet_are_not_said_to_agree() {
     let none = digests(&Migrations::default());
-    assert_eq!(seen(&none), (Verdict::Pass, "no copies have moved yet"));
+    assert_eq!(seen(&none), (Verdict::Pass, "no replicas have moved yet"));
     let moving = told(&[plan(1, "moving", json!([a_move(5, "copying", false)]))]);
-    assert_eq!(seen(&digests(&moving)), (Verdict::Pass, "1 move not compared yet"));
+    assert_eq!(seen(&digests(&moving)), (Verdict::Pass, "1 move not verified yet"));
     let half = json!([a_move(5, "serving", true), a_move(6, "serving", false)]);
     let line = digests(&told(&[plan(1, "published", half)]));
-    assert_eq!(seen(&line), (Verdict::Pass, "all copies agreed after 1 move; 1 not compared yet"));
+    assert_eq!(
+        seen(&line),
+        (Verdict::Pass, "all replicas matched after 1 move; 1 not verified yet")
+    );
 }
 
 #[test]
@@ -264,5 +273,5 @@ fn a_single_node_is_spoken_of_as_one() {
     status.redundancy.zones_possible = 1;
     assert_eq!(seen(&nodes(&status)), (Verdict::Pass, "the only node is up"));
     let line = zones(&status, &ring);
-    assert_eq!(seen(&line), (Verdict::Warn, "one copy of each partition, in one zone"));
+    assert_eq!(seen(&line), (Verdict::Warn, "one replica per partition, in one zone"));
 }

@@ -27,10 +27,12 @@ pub async fn run(globals: &Globals, order: PlanAction, args: &Args) -> Result<()
     let (done, next) = match order {
         PlanAction::Pause => ("paused", "Run `kvctl migrate resume` to resume it."),
         PlanAction::Resume => ("resumed", "Run `kvctl migrate watch` to follow it."),
-        PlanAction::Cancel => ("cancelled", "Its copies are deleted in the background."),
+        PlanAction::Cancel => {
+            ("cancelled", "Its new replicas are being deleted in the background.")
+        }
         PlanAction::Rollback => ("started", "Run `kvctl migrate watch` to follow the rollback."),
         PlanAction::EndGrace => {
-            ("is being finished", "Run `kvctl migrate watch --wait` to wait for the end.")
+            ("is finishing", "Run `kvctl migrate watch --wait` to wait until it has finished.")
         }
     };
     match globals.output {
@@ -46,14 +48,14 @@ fn consequence(order: PlanAction, plan: &str) -> Option<String> {
     match order {
         PlanAction::Pause | PlanAction::Resume => None,
         PlanAction::Cancel => {
-            Some(format!("This cancels {plan} and deletes the copies that it has made."))
+            Some(format!("This cancels {plan} and deletes the replicas that it has created."))
         }
-        PlanAction::Rollback => {
-            Some(format!("This undoes {plan} and restores the previous ring. No write is lost."))
-        }
+        PlanAction::Rollback => Some(format!(
+            "This rolls back {plan} and restores the previous ring. No writes are lost."
+        )),
         PlanAction::EndGrace => Some(format!(
-            "This ends the grace period of {plan} and deletes its old copies. It cannot be rolled \
-             back afterwards."
+            "This ends the grace period of {plan} and deletes the old replicas. The plan cannot \
+             be rolled back afterwards."
         )),
     }
 }

@@ -18,13 +18,13 @@ pub async fn run(globals: &Globals, id: Option<u64>) -> Result<(), Failure> {
     if globals.is_wide() {
         return output::text(&all_columns(&plan.moves));
     }
-    let columns = ["partition", "from", "to", "stage", "copied", "left"];
+    let columns = ["partition", "from", "to", "stage", "progress", "eta"];
     let rows = plan.moves.iter().map(|it| {
         let [partition, from, to, stage] = place(it);
         vec![partition, from, to, stage, Cell::new(part_copied(it)), left(it)]
     });
     output::text(&globals.table(&columns, rows.collect()))?;
-    note("Run `kvctl migrate why` for what moves wait for; `-o wide` shows all columns.");
+    note("Run `kvctl migrate why` to see what moves are waiting for; `-o wide` shows all columns.");
     Ok(())
 }
 
@@ -35,9 +35,9 @@ fn all_columns(moves: &[MoveRecord]) -> String {
         "to",
         "stage",
         "since",
-        "copied",
+        "transferred",
         "rate",
-        "left",
+        "eta",
         "failures",
         "watermark",
         "digest before",
@@ -108,7 +108,7 @@ fn gate(gate: Option<&GateRecord>) -> String {
 
 fn remark(it: &MoveRecord) -> String {
     let retry = it.retry_at.map(|at| format!("next attempt at {}", utc(at)));
-    let residue = it.residue.then(|| "its copy is being deleted".to_owned());
+    let residue = it.residue.then(|| "its new replica is being deleted".to_owned());
     let parts = [it.reason.clone(), it.last_error.clone(), retry, residue];
     parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
@@ -156,8 +156,8 @@ fn summary(plan: &PlanRecord) -> String {
 
 fn signals_in_words(signals: &SignalsRecord) -> String {
     format!(
-        "{}: {} nodes behind, {} partitions under-replicated, {} log entries to catch up, {:.1}% of \
-         requests misrouted, {} moves not compared, {} old copies left",
+        "{}: {} nodes behind, {} partitions under-replicated, {} log entries to catch up, \
+         {:.1}% of requests misrouted, {} moves not verified, {} old replicas left",
         if signals.pass { "passed" } else { "not passed yet" },
         signals.nodes_behind,
         signals.under_replicated,

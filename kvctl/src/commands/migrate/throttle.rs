@@ -15,16 +15,16 @@ use crate::output::{self, Format, bytes, entry, span};
 // `kvctl settings` has these arguments among its own.
 #[group(skip)]
 pub struct Args {
-    /// Bytes per second into and out of each node, such as 32MiB; 0 pauses the copies of plans.
+    /// Transfer rate limit per node and direction, such as 32MiB; 0 pauses the transfers of plans.
     #[arg(long, value_parser = parse_amount, value_name = "BYTES")]
     bytes_per_second: Option<u64>,
-    /// Partitions copied at a time, to each node and from each node.
+    /// Maximum concurrent transfers per node and direction.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
     moves_per_node: Option<u32>,
-    /// How long old copies are kept after a plan for a rollback, such as 1h or 30m.
+    /// Grace period: how long old replicas are kept for a rollback, such as 1h or 30m.
     #[arg(long, value_parser = parse_span, value_name = "DURATION")]
     grace: Option<Duration>,
-    /// Skip the confirmation prompt; required when a shorter grace period deletes old copies and there is
+    /// Skip the confirmation prompt for shortening a current grace period; required when there is
     /// no terminal.
     #[arg(long)]
     yes: bool,
@@ -85,7 +85,7 @@ pub async fn change(
 fn in_words(settings: &ClusterSettings, shown: Shown) -> String {
     let rate = match settings.copy_bytes_per_second {
         0 => "paused".to_owned(),
-        rate => format!("{}/s into and out of each node", bytes(rate)),
+        rate => format!("{}/s per node and direction", bytes(rate)),
     };
     let mut text = [
         entry("copy rate", &rate),
@@ -103,7 +103,7 @@ fn in_words(settings: &ClusterSettings, shown: Shown) -> String {
         text.push_str(&entry("membership", &voters));
         let scrub = match settings.scrub_every_ms {
             0 => "off".to_owned(),
-            every => format!("all copies are compared every {}", span(every)),
+            every => format!("all replicas are compared every {}", span(every)),
         };
         text.push_str(&entry("scrub", &scrub));
     }
@@ -122,8 +122,8 @@ async fn confirm_shorter_grace(client: &Client, grace_ms: u64) -> Result<(), Fai
         return Ok(());
     };
     let consequence = format!(
-        "This also shortens the grace period of plan {} from {} to {}; its old copies are deleted when it \
-         ends.",
+        "This also shortens the grace period of plan {} from {} to {}; the old replicas are \
+         deleted when it ends.",
         plan.id,
         span(settings.grace_ms),
         span(grace_ms),

@@ -100,7 +100,7 @@ fn interrupted(id: u64, last: Option<&PlanRecord>) -> Failure {
             format!(", `kvctl migrate cancel {id}` cancels it")
         }
         Some(plan) if plan.can_roll_back => {
-            format!(", `kvctl migrate rollback {id}` takes it back")
+            format!(", `kvctl migrate rollback {id}` rolls it back")
         }
         Some(_) | None => String::new(),
     };
@@ -185,7 +185,7 @@ fn tell(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure> {
         End::Serves => "is in effect",
         End::Finished => "is finished",
         End::Aborted => {
-            let reason = plan.reason.as_deref().unwrap_or("no reason is recorded");
+            let reason = plan.reason.as_deref().unwrap_or("no reason was recorded");
             let message = format!("plan {} was aborted: {reason}", plan.id);
             let hint = format!("kvctl migrate show {}", plan.id);
             return Err(Failure::new(Exit::CheckFailed, message).with_hint(hint));
@@ -198,15 +198,16 @@ fn tell(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure> {
     let stuck = plan.moves.iter().filter(|moved| moved.lacks_majority).count();
     if stuck > 0 {
         note(&format!(
-            "{stuck} of its moves wait: a majority of their partition's replicas is down. `kvctl status` names the nodes."
+            "Moves waiting because their partition has lost its majority: {stuck}. Run `kvctl \
+             status` to see which nodes are down."
         ));
     }
     if let (End::Serves, Some(at)) = (end, plan.grace_ends_at) {
-        note(&format!("Old copies are kept until {}.", output::utc(at)));
+        note(&format!("Old replicas are kept until {}.", output::utc(at)));
         if plan.can_roll_back {
-            note("Run `kvctl migrate rollback` to go back to the ring before.");
+            note("Run `kvctl migrate rollback` to return to the previous ring.");
         }
-        note("Run `kvctl migrate end-grace` to delete them now.");
+        note("Run `kvctl migrate end-grace` to delete the old replicas now.");
     }
     Ok(())
 }

@@ -31,7 +31,7 @@ pub fn print(globals: &Globals, draft: &DraftAnswer) -> Result<(), Failure> {
 fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
     let time = match preview.seconds_at_throttle {
         Some(seconds) => format!("about {}", output::span(seconds * 1000)),
-        None => "never: copying is paused (`kvctl migrate throttle`)".to_owned(),
+        None => "unknown: transfers are paused (`kvctl migrate throttle`)".to_owned(),
     };
     let PlanPreview { before, after, .. } = preview;
     let mut text = [
@@ -39,7 +39,7 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
         entry(
             "copies",
             &format!(
-                "{} to move (minimum {}), {}",
+                "{} replicas to move (minimum {}), {}",
                 preview.copies_moved,
                 preview.copies_moved_min,
                 bytes(preview.bytes_moved)
@@ -56,7 +56,7 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
         entry(
             "balance",
             &format!(
-                "copies {:.2} -> {:.2}, primaries {:.2} -> {:.2} (busiest node / mean)",
+                "replicas {:.2} -> {:.2}, primaries {:.2} -> {:.2} (busiest node / mean)",
                 before.copies_max_over_mean,
                 after.copies_max_over_mean,
                 before.primaries_max_over_mean,
@@ -86,12 +86,14 @@ fn redundancy(before: &Achieved, after: &Achieved) -> String {
     let (now, then) = (before.protection(), after.protection());
     match now == then {
         true => entry("redundancy", &now),
-        false => entry("redundancy", &format!("now {now}")) + &entry("", &format!("then {then}")),
+        false => {
+            entry("redundancy", &format!("now {now}")) + &entry("", &format!("afterwards {then}"))
+        }
     }
 }
 
 fn node_table(globals: &Globals, preview: &PlanPreview) -> String {
-    let columns = ["node", "zone", "copies", "primaries", "data", "free disk after"];
+    let columns = ["node", "zone", "replicas", "primaries", "data", "free disk after"];
     let change = |before: u32, after: u32| match before == after {
         true => before.to_string(),
         false => format!("{before} -> {after}"),
@@ -126,5 +128,5 @@ fn flow_table(globals: &Globals, preview: &PlanPreview) -> String {
             Cell::new(bytes(flow.bytes)),
         ]
     });
-    globals.table(&["from", "to", "copies", "data"], rows.collect())
+    globals.table(&["from", "to", "replicas", "data"], rows.collect())
 }

@@ -20,37 +20,37 @@ use crate::output::{self, Format, bytes, entry};
 /// Arguments of `ring diff`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Epoch of the older ring [default: the one before TO].
+    /// Epoch of the older ring [default: the previous epoch].
     #[arg(conflicts_with_all = ["synthetic", "nodes"])]
     from: Option<u64>,
-    /// Epoch of the newer ring [default: the current one].
+    /// Epoch of the newer ring [default: the current epoch].
     #[arg(requires = "from")]
     to: Option<u64>,
-    /// Compare hypothetical rings with these numbers of nodes, such as 120..121.
+    /// Compare hypothetical rings with these node counts, such as 120..121.
     #[arg(long, value_parser = parse_span, value_name = "FROM..TO", conflicts_with = "nodes")]
     synthetic: Option<Span>,
-    /// Compare hypothetical rings; the older one has this many nodes.
+    /// Compare hypothetical rings, starting from this many nodes.
     #[arg(long)]
     nodes: Option<u32>,
-    /// Nodes added to the older hypothetical ring.
+    /// Number of nodes to add to --nodes.
     #[arg(long, default_value_t = 1, requires = "nodes")]
     add: u32,
-    /// Zones of hypothetical rings.
+    /// Number of zones in hypothetical rings.
     #[arg(long, default_value_t = 3)]
     zones: u32,
-    /// Partitions of hypothetical rings, a power of two.
+    /// Number of partitions in hypothetical rings, a power of two.
     #[arg(long, default_value_t = 4096, value_parser = parse_partitions)]
     partitions: u32,
-    /// Copies of each partition in hypothetical rings.
+    /// Number of replicas per partition in hypothetical rings.
     #[arg(long, default_value_t = 3)]
     replication_factor: u8,
-    /// How hypothetical rings distribute partitions: balanced or random.
+    /// Placement policy of hypothetical rings: balanced or random.
     #[arg(long, default_value = "balanced", value_parser = parse_policy)]
     policy: TokenPolicy,
-    /// Tokens per node; only used with --policy random.
+    /// Virtual nodes (vnodes) per unit of node weight; used only with --policy random.
     #[arg(long, default_value_t = 128)]
     vnodes_per_node: u32,
-    /// Size of all data without its copies, such as 24TiB, to estimate how much moves.
+    /// Total data size before replication, such as 24TiB, to estimate how much data moves.
     #[arg(long, value_parser = parse_amount)]
     bytes: Option<u64>,
     /// Also list each partition that changes.
@@ -66,7 +66,7 @@ struct Span {
 }
 
 fn parse_span(text: &str) -> Result<Span, String> {
-    let wrong = || "give two numbers of nodes, such as 120..121".to_owned();
+    let wrong = || "expected two node counts, such as 120..121".to_owned();
     let (from, to) = text.split_once("..").ok_or_else(wrong)?;
     let parse = |text: &str| text.parse::<u32>().map_err(|_| wrong());
     Ok(Span { from: parse(from)?, to: parse(to)? })
@@ -113,13 +113,14 @@ async fn published(
     };
     let before = new.epoch().get().checked_sub(1).filter(|epoch| *epoch > 0);
     let Some(from) = from.or(before) else {
-        let message = "there is only one ring so far";
+        let message = "there is no earlier ring to compare with";
         return Err(Failure::new(Exit::NotFound, message).with_hint("kvctl ring history"));
     };
     match fetch(from).await {
         Ok(old) => Ok((old, new)),
         Err(failure) if failure.exit == Exit::NotFound => Err(failure.with_hint(
-            "a ring is kept until the plan that replaced it is finished: kvctl ring history",
+            "a ring is kept only until the plan that replaced it has finished; see `kvctl ring \
+             history`",
         )),
         Err(failure) => Err(failure),
     }
@@ -205,7 +206,7 @@ impl Report {
     fn in_words(&self) -> String {
         let difference = &self.difference;
         let size = format!(
-            "epoch {} -> {}, {} -> {} nodes, {} partitions x {} copies",
+            "epoch {} -> {}, {} -> {} nodes, {} partitions x {} replicas",
             difference.from,
             difference.to,
             self.nodes_before,
@@ -214,7 +215,7 @@ impl Report {
             self.copies_per_partition,
         );
         let copies = format!(
-            "{} move (minimum {}), {:.2}% of all",
+            "{} replicas move (minimum {}), {:.2}% of all",
             difference.copies_moved,
             difference.copies_moved_min,
             self.share_moved * 100.0,
@@ -234,7 +235,7 @@ impl Report {
             (self.bytes_logical, self.bytes_moved, self.bytes_moved_in_theory)
         {
             let data = format!(
-                "{} move of {} (share by weight: {})",
+                "{} of {} moves (ideal by weight: {})",
                 bytes(moved),
                 bytes(logical.saturating_mul(u64::from(self.copies_per_partition))),
                 bytes(theory),
@@ -245,7 +246,7 @@ impl Report {
     }
 
     fn table(&self, globals: &Globals) -> String {
-        let columns = ["node", "zone", "copies", "gained", "lost", "primaries"];
+        let columns = ["node", "zone", "replicas", "gained", "lost", "primaries"];
         let mut rows: Vec<&NodeReport> = self.nodes.iter().collect();
         rows.sort_by_key(|node| std::cmp::Reverse(node.copies_gained + node.copies_lost));
         let hidden = rows.len().saturating_sub(TABLE_ROWS_MAX);
@@ -264,7 +265,7 @@ impl Report {
         let mut text = globals.table(&columns, rows.collect());
         if hidden > 0 {
             text.push_str(&format!(
-                "and {hidden} more nodes that change less; `-o json` lists all\n"
+                "and {hidden} more nodes with smaller changes; `-o json` lists all nodes\n"
             ));
         }
         text

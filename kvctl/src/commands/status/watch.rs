@@ -41,9 +41,9 @@ impl Seen {
             return None;
         }
         let reason = self.failure.as_ref().map(|reason| format!(" ({reason})"));
-        let (label, since) = ("NO ANSWER", span(millis(age)));
+        let (label, since) = ("NO RESPONSE", span(millis(age)));
         let text =
-            format!("for {since}{}: all of this may have changed", reason.unwrap_or_default());
+            format!("for {since}{}: this status may be outdated", reason.unwrap_or_default());
         Some(entry(label, &text).replacen(label, &output::red(label), 1))
     }
 }
@@ -67,9 +67,9 @@ async fn in_place(globals: &Globals, client: Client, first: ClusterStatus) -> Re
     loop {
         let now = seen.borrow_and_update().clone();
         let age = now.at.elapsed();
-        let title = now
-            .complaint()
-            .unwrap_or_else(|| entry("seen", &format!("{} ago; q ends this", span(millis(age)))));
+        let title = now.complaint().unwrap_or_else(|| {
+            entry("updated", &format!("{} ago; press q to quit", span(millis(age))))
+        });
         terminal.draw(&(title + &screen(globals, &now.status))).map_err(failed)?;
         tokio::select! {
             Ok(()) = seen.changed() => {}
@@ -115,7 +115,7 @@ async fn one_after_another(
         if text != last {
             match &found {
                 Ok(status) => print(globals, status)?,
-                Err(error) => note(&format!("no answer: {error}")),
+                Err(error) => note(&format!("no response: {error}")),
             }
             last = text;
         }
