@@ -30,12 +30,26 @@ const COMPACTION_BYTES_PER_SECOND_MAX: u64 = 1 << 40;
 pub(super) struct Key {
     /// Its name in the file.
     pub(super) name: &'static str,
+    /// Its name in earlier releases, which is still accepted but not listed in the help.
+    pub(super) alias: Option<&'static str>,
     /// Its meaning.
     pub(super) help: &'static str,
     /// What it takes.
     pub(super) expected: &'static str,
     /// How often and with what it is given.
     pub(super) shape: Shape,
+}
+
+impl Key {
+    /// Whether the help states the default as a rule, because it depends on the machine or on other settings.
+    pub(super) fn has_derived_default(&self) -> bool {
+        self.help.contains("defaults to")
+    }
+
+    /// The name, then the alias if there is one.
+    pub(super) fn names(&self) -> impl Iterator<Item = &'static str> {
+        std::iter::once(self.name).chain(self.alias)
+    }
 }
 
 /// Where values come from; `None` leaves the default.
@@ -52,9 +66,24 @@ impl Source for Unset {
     }
 }
 
+/// The name and the alias of a setting, from its field and its new name if it has one.
+macro_rules! names {
+    ($field:ident) => {
+        (stringify!($field), None::<&str>)
+    };
+    ($field:ident $renamed:ident) => {
+        (stringify!($renamed), Some(stringify!($field)))
+    };
+}
+
 /// Declares the settings. A default may use the machine and the effective value of any setting above it.
+///
+/// `field as name` renames a setting for users, and keeps `field` as its alias.
 macro_rules! settings {
-    (on $machine:ident; $($(#[doc = $doc:literal])+ $name:ident: $kind:ty = $default:expr;)+) => {
+    (
+        on $machine:ident;
+        $($(#[doc = $doc:literal])+ $name:ident $(as $renamed:ident)?: $kind:ty = $default:expr;)+
+    ) => {
         /// The effective configuration.
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct Config {
@@ -63,7 +92,8 @@ macro_rules! settings {
 
         /// The settings, in the order in which they are printed.
         pub(super) const KEYS: &[Key] = &[$(Key {
-            name: stringify!($name),
+            name: names!($name $($renamed)?).0,
+            alias: names!($name $($renamed)?).1,
             help: concat!($($doc),+),
             expected: <$kind as Setting>::EXPECTED,
             shape: <$kind as Setting>::SHAPE,
@@ -101,86 +131,90 @@ macro_rules! settings {
 settings! {
     on machine;
 
-    /// Name of the node, unique in the cluster; defaults to the host name.
+    /// Node name, unique in the cluster; defaults to the host name.
     name: NodeName = default_name();
-    /// Zone (failure domain) of the node. Copies of a partition are placed in different zones.
+    /// Zone (failure domain) of the node. Replicas of a partition are placed in different zones.
     zone: Zone = Zone::parse("default").expect("a legal label");
-    /// Share of the data relative to other nodes: 2 stores twice as much as 1.
+    /// Share of the data relative to other nodes: a node with weight 2 stores twice as much as one with weight 1.
     weight: Weight = Weight::ONE;
-    /// Directory for all data of the node, including its identity.
+    /// Directory for the node's data and identity.
     data_dir: PathBuf = PathBuf::from("data");
-    /// Address to listen on for clients.
+    /// Listen address for HTTP clients.
     client_addr: SocketAddr = loopback(7400);
-    /// Address to listen on for other nodes.
+    /// Listen address for other nodes.
     peer_addr: SocketAddr = loopback(7401);
-    /// Address to listen on for clients of Redis; without one there are none.
+    /// Listen address for the Redis protocol, which is disabled unless this is set.
     redis_addr: Option<SocketAddr> = None;
-    /// Address at which clients reach the node, if it differs from the listen address.
+    /// Address that clients use to reach the node; defaults to client_addr.
     advertise_client_addr: Option<HostPort> = None;
-    /// Address at which other nodes reach the node, if it differs from the listen address.
+    /// Address that other nodes use to reach the node; defaults to peer_addr.
     advertise_peer_addr: Option<HostPort> = None;
-    /// Peer addresses of nodes through which this node finds the cluster, separated by commas.
+    /// Comma-separated peer addresses of nodes to contact in order to join the cluster.
     seeds: Vec<HostPort> = Vec::new();
-    /// Directory with the node's certificate, made by `kvctl credentials`. Connections are then encrypted, and clients need
-    /// tokens.
+    /// Directory with the node's certificate and key, created by `kvctl credentials`. Enables TLS and token
+    /// authentication.
     credentials: Option<PathBuf> = None;
-    /// Also accept connections without credentials, while a cluster is being secured.
+    /// Also accept plaintext, unauthenticated connections. Use it only while you enable TLS on a running cluster.
     tls_optional: bool = false;
-    /// Allow addresses other than loopback without credentials: everybody may do everything.
+    /// Allow non-loopback listen addresses without credentials. Anyone who can connect has full access.
     insecure: bool = false;
-    /// More names by which clients reach the node, separated by commas; other names are refused.
+    /// Comma-separated host names to accept in HTTP requests, in addition to IP addresses, localhost and the advertised
+    /// client addresses.
     host_names: Vec<String> = Vec::new();
-    /// File to which each call of an operator is written, as a line of JSON.
+    /// Audit log file. Requests to the admin API are appended as JSON lines.
     audit_file: Option<PathBuf> = None;
 
-    /// Number of nodes that share this machine or container; each plans with its share of the memory and CPUs.
+    /// Number of nodes that share this machine or container. Divides the memory and CPUs from which memory_bytes and
+    /// background_jobs get their defaults.
     nodes_per_machine: usize = 1;
-    /// Memory that the node plans with, including the page cache; not a hard limit. It defaults to the physical memory
-    /// or the cgroup's limit, divided by nodes_per_machine.
+    /// Memory budget from which caches and buffers are sized, including the page cache; not a hard limit. It defaults
+    /// to the physical memory or the cgroup limit, divided by nodes_per_machine, and is at least 128MiB.
     memory_bytes: ByteSize = sizing::memory(machine, nodes_per_machine);
 
     /// Maximum size of a value, up to 16MiB; must be the same on all nodes.
     value_bytes_max: ByteSize = ByteSize::of(HttpLimits::default().value_bytes_max);
     /// Maximum memory for request bodies; defaults to 1/16 of memory_bytes, from 32MiB to 256MiB.
-    bodies_bytes_max: ByteSize = sizing::http_budget(memory_bytes);
-    /// Maximum memory for large values that are being sent to clients; defaults to 1/16 of memory_bytes, from 32MiB to
+    bodies_bytes_max as request_buffer_bytes: ByteSize = sizing::http_budget(memory_bytes);
+    /// Maximum memory for large values waiting to be sent to clients; defaults to 1/16 of memory_bytes, from 32MiB to
     /// 256MiB.
-    answers_bytes_max: ByteSize = sizing::http_budget(memory_bytes);
-    /// Maximum number of client connections.
+    answers_bytes_max as response_buffer_bytes: ByteSize = sizing::http_budget(memory_bytes);
+    /// Maximum number of client connections. HTTP and Redis connections are counted separately.
     connections_max: usize = HttpLimits::default().connections_max;
     /// Maximum number of concurrent long polls.
-    waiters_max: usize = HttpLimits::default().waiters_max;
-    /// Maximum number of clients that watch keys at this node.
+    waiters_max as long_polls_max: usize = HttpLimits::default().waiters_max;
+    /// Maximum number of open watches on this node.
     watchers_max: usize = HttpLimits::default().watchers_max;
-    /// Time limit for answering a request once it has been received.
+    /// Timeout for processing a request after it has been received.
     request_timeout: Duration = HttpLimits::default().request_timeout;
-    /// Log requests for a key that take at least this long once they have been received.
-    slow_request: Duration = HttpLimits::default().slow_request;
-    /// Time limit for receiving request headers; on a new connection it starts with the connection.
-    head_timeout: Duration = HttpLimits::default().head_timeout;
+    /// Log key requests that take at least this long, excluding the time to receive them.
+    slow_request as slow_request_threshold: Duration = HttpLimits::default().slow_request;
+    /// Timeout for receiving request headers. On a new connection, it starts when the connection is accepted.
+    head_timeout as header_timeout: Duration = HttpLimits::default().head_timeout;
     /// Close connections that have been idle for this long.
     idle_timeout: Duration = HttpLimits::default().idle_timeout;
-    /// Time limit for receiving a request body.
+    /// Timeout for receiving a complete request body.
     body_timeout: Duration = HttpLimits::default().body_timeout;
-    /// Time limit without progress while a body is being sent or received.
-    body_pause_max: Duration = HttpLimits::default().body_pause_max;
-    /// Time that requests in progress have to complete when the node stops.
+    /// Timeout for a request or response body that makes no progress.
+    body_pause_max as body_idle_timeout: Duration = HttpLimits::default().body_pause_max;
+    /// Time that open requests have to finish during shutdown.
     drain_timeout: Duration = HttpLimits::default().drain_timeout;
 
-    /// Size at which a partition's Raft log is truncated; large writes truncate it from an eighth of this. Entries that a
-    /// replica lacks are kept.
+    /// Size at which a partition's Raft log is truncated, or one eighth of this under large writes. Entries that a
+    /// replica still needs are kept, up to log_retain_bytes_max.
     log_truncate_bytes: ByteSize = ByteSize::of_u64(Settings::default().log_truncate_bytes);
-    /// Maximum size of a partition's Raft log that is kept for replicas that are behind.
-    /// Replicas that need more receive a snapshot.
+    /// Maximum size of Raft log that a partition retains for lagging replicas. Replicas that are further behind receive
+    /// a snapshot.
     log_retain_bytes_max: ByteSize = ByteSize::of_u64(Settings::default().log_retain_bytes_max);
     /// Memory per partition for log entries that followers may still need.
     log_cache_bytes: ByteSize = ByteSize::of(Settings::default().log_cache_bytes);
-    /// Maximum number of queued writes per partition; further writes are refused.
-    proposals_per_group_max: usize = Settings::default().proposals_per_group_max;
-    /// Maximum number of queued reads per partition; further reads are refused.
-    reads_per_group_max: usize = Settings::default().reads_per_group_max;
+    /// Maximum number of queued writes per partition; further writes are rejected.
+    proposals_per_group_max as queued_writes_max: usize = Settings::default().proposals_per_group_max;
+    /// Maximum number of queued reads per partition; further reads are rejected.
+    reads_per_group_max as queued_reads_max: usize = Settings::default().reads_per_group_max;
 
-    /// Refuse writes when less disk space than this is free.
+    /// Disk space to keep free. Below this reserve, the node transfers its leaderships, and a partition rejects writes
+    /// other than deletes once a majority of its nodes is this full. Below half of the reserve, the node stops
+    /// accepting replicated writes, including deletes.
     disk_reserve_bytes: ByteSize = ByteSize::of(512 << 20);
     /// Size of the RocksDB block cache; defaults to 1/4 of memory_bytes.
     block_cache_bytes: ByteSize = sizing::block_cache(memory_bytes);
@@ -189,8 +223,8 @@ settings! {
     /// Maximum size of the RocksDB write-ahead log, which is replayed when the node starts; defaults to 1.5 times
     /// memtable_bytes, from 64MiB to 1GiB.
     wal_bytes_max: ByteSize = sizing::write_ahead_log(memtable_bytes);
-    /// Maximum number of files that RocksDB keeps open; defaults to half of the file descriptors that connections_max
-    /// leaves.
+    /// Maximum number of files that RocksDB keeps open; defaults to half of the file descriptor limit after subtracting
+    /// connections_max, but at least a quarter of the limit.
     open_files_max: u16 = sizing::open_files(machine, connections_max);
     /// Number of threads for RocksDB flushes and compactions; defaults to half of the node's CPUs, from 3 to 16.
     background_jobs: u16 = sizing::background_jobs(machine, nodes_per_machine);
@@ -216,8 +250,8 @@ impl Config {
 
     fn check_security(&self) -> Result<(), ConfigError> {
         match (&self.credentials, self.tls_optional, self.insecure) {
-            (None, true, _) => return rule("tls_optional needs credentials"),
-            (Some(_), _, true) => return rule("insecure and credentials exclude each other"),
+            (None, true, _) => return rule("tls_optional requires credentials"),
+            (Some(_), _, true) => return rule("insecure and credentials are mutually exclusive"),
             (Some(_), _, false) => return Ok(()),
             (None, false, _) => {}
         }
@@ -240,13 +274,13 @@ impl Config {
             return rule("redis_addr must differ from client_addr and peer_addr");
         }
         if self.client_addr.ip().is_unspecified() && self.advertise_client_addr.is_none() {
-            return rule("advertise_client_addr is needed when all addresses are listened on");
+            return rule("advertise_client_addr is required if client_addr is a wildcard address");
         }
         if self.peer_addr.ip().is_unspecified() && self.advertise_peer_addr.is_none() {
-            return rule("advertise_peer_addr is needed when all addresses are listened on");
+            return rule("advertise_peer_addr is required if peer_addr is a wildcard address");
         }
         if self.seeds.len() > SEEDS_MAX {
-            return rule("seeds must be 64 addresses at most");
+            return rule("seeds must list at most 64 addresses");
         }
         Ok(())
     }
@@ -256,22 +290,22 @@ impl Config {
             return rule("memory_bytes must be at least 128MiB");
         }
         if self.compaction_bytes_per_second.get() as u64 > COMPACTION_BYTES_PER_SECOND_MAX {
-            return rule("compaction_bytes_per_second must be 1024GiB at most; 0 means no limit");
+            return rule("compaction_bytes_per_second must be at most 1024GiB; 0 means no limit");
         }
         if !(1..=Limits::VALUE_BYTES_CEILING).contains(&self.value_bytes_max.get()) {
-            return rule("value_bytes_max must be 1 to 16MiB");
+            return rule("value_bytes_max must be between 1 byte and 16MiB");
         }
         if self.bodies_bytes_max < self.value_bytes_max {
-            return rule("bodies_bytes_max must not be less than value_bytes_max");
+            return rule("request_buffer_bytes must be at least value_bytes_max");
         }
         if self.answers_bytes_max < self.value_bytes_max {
-            return rule("answers_bytes_max must not be less than value_bytes_max");
+            return rule("response_buffer_bytes must be at least value_bytes_max");
         }
         if self.log_retain_bytes_max < self.log_truncate_bytes {
-            return rule("log_retain_bytes_max must not be less than log_truncate_bytes");
+            return rule("log_retain_bytes_max must be at least log_truncate_bytes");
         }
         if self.worker_threads > WORKER_THREADS_MAX {
-            return rule("worker_threads must be 1024 at most");
+            return rule("worker_threads must be at most 1024");
         }
         for (key, value) in self.values() {
             let may_be_zero = matches!(
@@ -361,9 +395,9 @@ impl Config {
         let sum = budgets.iter().fold(0_usize, |sum, budget| sum.saturating_add(budget.get()));
         (sum as u64 > machine.memory_bytes).then(|| {
             format!(
-                "block_cache_bytes, memtable_bytes, bodies_bytes_max and answers_bytes_max add up to \
-                 {}MiB, but the process may use {}MiB: lower them or memory_bytes, or the node may \
-                 run out of memory",
+                "block_cache_bytes, memtable_bytes, request_buffer_bytes and \
+                 response_buffer_bytes add up to {}MiB, but the process may use {}MiB: lower them \
+                 or memory_bytes, or the node may run out of memory",
                 sum >> 20,
                 machine.memory_bytes >> 20,
             )

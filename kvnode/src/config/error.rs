@@ -15,7 +15,7 @@ pub enum ConfigError {
         reason: String,
     },
     /// A value is none that the setting takes.
-    #[error("{place}: {found:?} is not {expected}")]
+    #[error("{place}: invalid value {found:?}: expected {expected}")]
     Value {
         /// Where the value stands.
         place: String,
@@ -31,6 +31,16 @@ pub enum ConfigError {
         file: PathBuf,
         /// The key.
         key: String,
+    },
+    /// A setting is given under both its name and its alias in one place.
+    #[error("{place}: both {name} and its former name {alias} are set; use only {name}")]
+    BothNames {
+        /// The command line, the environment or the file.
+        place: String,
+        /// The name, as it is spelled there.
+        name: String,
+        /// The alias, as it is spelled there.
+        alias: String,
     },
     /// The file is not TOML.
     #[error("{}: {reason}", file.display())]
@@ -56,8 +66,8 @@ pub enum ConfigError {
     },
     /// An address would be open to others, without protection.
     #[error(
-        "{name} {address} is not loopback, and there are no credentials: pass --credentials, or --insecure to let \
-         everybody do everything"
+        "{name} {address} is not a loopback address: pass --credentials, or --insecure to run \
+         without encryption and authentication"
     )]
     Insecure {
         /// The setting.
@@ -75,6 +85,7 @@ impl ConfigError {
             Self::Usage { .. }
             | Self::Value { .. }
             | Self::UnknownKey { .. }
+            | Self::BothNames { .. }
             | Self::Syntax { .. }
             | Self::Rule { .. } => 2,
             Self::File { .. } => 3,

@@ -1,6 +1,7 @@
 //! Reading the configuration from flags, environment and file.
 
 use std::ffi::OsString;
+use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
 use clap::error::ErrorKind;
@@ -15,21 +16,24 @@ use super::value::{Setting, Shape};
 const PREFIX: &str = "KVNODE_";
 
 const AFTER_HELP: &str = "\
-Every option can also be set by an environment variable (--data-dir: KVNODE_DATA_DIR) or in the
-configuration file (data_dir). Options take precedence over variables, variables over the file.
+Every flag can also be set with an environment variable (--data-dir: KVNODE_DATA_DIR) or in the
+configuration file (data_dir). Flags take precedence over variables, and variables over the file.
 
 These commands work on the data directories of stopped nodes; each has its own --help:
   kvnode backup          Write a backup from data directories
   kvnode new-cluster-id  Turn copied data directories into a separate cluster
   kvnode unfence         Let a fenced node start again
 
-Exit codes: 0 stopped on request; 1 runtime failure; 2 invalid option, variable, key or value;
-3 cannot read the configuration file; 4 address is not loopback, without --credentials or --insecure;
-5 cannot use the credentials; 10 cannot listen for clients; 11 cannot listen for other nodes;
-12 data directory in use; 13 not a data directory of kvnode; 14 written by another version;
-15 data directory damaged; 16 cannot read or write it; 17 cannot start a thread;
-18 did not stop in time; 19 backup: partitions are missing; 20 backup: different histories;
-21 fenced; 74 storage failure; 134 (SIGABRT) internal error.";
+Exit codes: 0 clean shutdown, or the node has left its cluster; 1 runtime failure;
+2 invalid or conflicting settings; 3 cannot read the configuration file;
+4 non-loopback address without --credentials or --insecure; 5 invalid credentials;
+10 cannot listen on the client address; 11 cannot listen on the peer address;
+12 data directory in use; 13 not a ringkv data directory;
+14 data directory has a newer feature level or a different key hash;
+15 data directory corrupt or outdated; 16 cannot read or write the data directory;
+17 cannot start a thread; 18 shutdown timed out; 19 backup: partitions are missing;
+20 backup: different histories; 21 node is fenced;
+74 storage failure, or data directory found outdated at runtime; 134 (SIGABRT) internal error.";
 
 /// What the program was called for.
 #[derive(Debug)]
@@ -86,32 +90,49 @@ fn command(machine: &Machine) -> Command {
                 .help("Print the effective configuration as TOML and exit"),
         );
     for (key, default) in Config::defaults(machine).values() {
-        // The command is made once in the life of a program, so that leaking its words costs nothing.
-        let long: &'static str = key.name.replace('_', "-").leak();
         let help = match default.as_ref().and_then(shown) {
             // A default that depends on the machine is described by its rule.
-            Some(default) if !key.help.contains("defaults to") => {
+            Some(default) if !key.has_derived_default() => {
                 format!("{} [default: {default}]", key.help.trim())
             }
             Some(_) | None => key.help.trim().to_owned(),
         };
-        let mut argument = Arg::new(key.name).long(long).value_name("VALUE").help(help);
-        argument = match key.shape {
-            Shape::One => argument.action(ArgAction::Set),
-            Shape::Many => argument.action(ArgAction::Append),
-            Shape::Switch => argument
-                .action(ArgAction::Set)
-                .num_args(0..=1)
-                .require_equals(true)
-                .default_missing_value("true"),
-        };
-        command = command.arg(argument);
+        command = command.arg(argument(key.name, key.shape).help(help));
+        // An argument of its own rather than an alias of clap, so that errors name the flag that was given.
+        if let Some(alias) = key.alias {
+            command = command.arg(argument(alias, key.shape).hide(true));
+        }
     }
     command
 }
 
+fn argument(name: &'static str, shape: Shape) -> Arg {
+    // The command is made once in the life of a program, so that leaking its words costs nothing.
+    let long: &'static str = name.replace('_', "-").leak();
+    let argument = Arg::new(name).long(long).value_name("VALUE");
+    match shape {
+        Shape::One => argument.action(ArgAction::Set),
+        Shape::Many => argument.action(ArgAction::Append),
+        Shape::Switch => argument
+            .action(ArgAction::Set)
+            .num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("true"),
+    }
+}
+
+/// The flag of the setting with this name.
+pub(super) fn flag(name: &str) -> String {
+    format!("--{}", name.replace('_', "-"))
+}
+
+/// The environment variable of the setting with this name.
+pub(super) fn variable(name: &str) -> String {
+    format!("{PREFIX}{}", name.to_ascii_uppercase())
+}
+
 /// A default for people; none where it says nothing, as an empty list or `false`.
-fn shown(default: &toml::Value) -> Option<String> {
+pub(super) fn shown(default: &toml::Value) -> Option<String> {
     match default {
         toml::Value::String(text) => Some(text.clone()),
         toml::Value::Boolean(false) => None,
@@ -145,7 +166,7 @@ fn read_table(
         let reason = format!("{place}{}", error.message().replace('\n', " "));
         ConfigError::Syntax { file: file.to_owned(), reason }
     })?;
-    match table.keys().find(|name| KEYS.iter().all(|key| key.name != *name)) {
+    match table.keys().find(|name| KEYS.iter().flat_map(Key::names).all(|known| known != *name)) {
         Some(key) => Err(ConfigError::UnknownKey { file: file.to_owned(), key: key.clone() }),
         None => Ok(table),
     }
@@ -159,29 +180,48 @@ struct Sources<'a, E> {
 
 impl<E: Fn(&str) -> Option<OsString>> Source for Sources<'_, E> {
     fn value<T: Setting>(&self, key: &Key) -> Result<Option<T>, ConfigError> {
-        if let Some(values) = self.matches.get_many::<String>(key.name) {
-            let text = values.cloned().collect::<Vec<_>>().join(",");
-            let place = format!("--{}", key.name.replace('_', "-"));
+        // All places are searched first, so that a conflict is reported even in one that is overridden.
+        let in_flags = find(key, "command line", flag, |name| {
+            let values = self.matches.get_many::<String>(name)?;
+            Some(values.cloned().collect::<Vec<_>>().join(","))
+        })?;
+        let in_environment =
+            find(key, "environment", variable, |name| (self.environment)(&variable(name)))?;
+        let in_file = match self.table {
+            Some((file, table)) => {
+                find(key, file.display(), str::to_owned, |name| table.get(name))?
+                    .map(|(name, value)| (format!("{}: {name}", file.display()), value))
+            }
+            None => None,
+        };
+        if let Some((place, text)) = in_flags {
             return from_text(key, place, &text).map(Some);
         }
-        let variable = format!("{PREFIX}{}", key.name.to_ascii_uppercase());
-        if let Some(value) = (self.environment)(&variable) {
-            let text = value.to_string_lossy();
-            return from_text(key, variable, &text).map(Some);
+        if let Some((place, value)) = in_environment {
+            return from_text(key, place, &value.to_string_lossy()).map(Some);
         }
-        if let Some((file, table)) = self.table
-            && let Some(value) = table.get(key.name)
-        {
-            return match T::from_toml(value) {
-                Some(value) => Ok(Some(value)),
-                None => Err(ConfigError::Value {
-                    place: format!("{}: {}", file.display(), key.name),
-                    found: value.to_string(),
-                    expected: key.expected.to_owned(),
-                }),
-            };
+        let Some((place, value)) = in_file else { return Ok(None) };
+        T::from_toml(value).map(Some).ok_or_else(|| ConfigError::Value {
+            place,
+            found: value.to_string(),
+            expected: key.expected.to_owned(),
+        })
+    }
+}
+
+/// Looks up a setting in one place, by its name and by its alias. Returns the spelling that was used, and the value.
+fn find<V>(
+    key: &Key,
+    place: impl Display,
+    spell: impl Fn(&str) -> String,
+    get: impl Fn(&str) -> Option<V>,
+) -> Result<Option<(String, V)>, ConfigError> {
+    let mut found = key.names().filter_map(|name| get(name).map(|value| (spell(name), value)));
+    match (found.next(), found.next()) {
+        (Some((name, _)), Some((alias, _))) => {
+            Err(ConfigError::BothNames { place: place.to_string(), name, alias })
         }
-        Ok(None)
+        (first, _) => Ok(first),
     }
 }
 

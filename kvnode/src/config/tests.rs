@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use super::*;
 
+mod aliases;
 mod machine;
+mod reference;
 
 const MACHINE: Machine = Machine {
     memory_bytes: 16 << 30,
@@ -135,11 +137,17 @@ fn what_is_wrong_is_named_in_one_line() {
         (&["--colour=red"], &[], None, 2, "--colour"),
         (&["stray"], &[], None, 2, "stray"),
         (&["--weight"], &[], None, 2, "--weight"),
-        (&["--weight=0"], &[], None, 2, r#"--weight: "0" is not a whole number from 1"#),
+        (
+            &["--weight=0"],
+            &[],
+            None,
+            2,
+            r#"--weight: invalid value "0": expected a positive integer"#,
+        ),
         (&["--name=a b"], &[], None, 2, "--name"),
         (&["--insecure=perhaps"], &[], None, 2, "--insecure"),
-        (&[], &[("KVNODE_WEIGHT", "x")], None, 2, "KVNODE_WEIGHT: \"x\" is not"),
-        (&[], &[("KVNODE_REQUEST_TIMEOUT", "5")], None, 2, "a time such as"),
+        (&[], &[("KVNODE_WEIGHT", "x")], None, 2, "KVNODE_WEIGHT: invalid value \"x\""),
+        (&[], &[("KVNODE_REQUEST_TIMEOUT", "5")], None, 2, "a duration such as"),
         (&[], &[], Some("wieght = 3"), 2, "node.toml: unknown key `wieght`"),
         (&[], &[], Some("[node]\nname = 'x'"), 2, "unknown key `node`"),
         (&[], &[], Some("weight = 'x'"), 2, "node.toml: weight"),
@@ -150,22 +158,28 @@ fn what_is_wrong_is_named_in_one_line() {
         (&["--client-addr=0.0.0.0:7400"], &[], None, 4, "--insecure"),
         (&["--peer-addr=10.0.0.1:7401"], &[], None, 4, "peer_addr 10.0.0.1:7401"),
         (&["--token-file=tokens"], &[], None, 2, "--token-file"),
-        (&["--tls-optional"], &[], None, 2, "tls_optional needs credentials"),
-        (&["--credentials=c", "--insecure"], &[], None, 2, "exclude each other"),
+        (&["--tls-optional"], &[], None, 2, "tls_optional requires credentials"),
+        (&["--credentials=c", "--insecure"], &[], None, 2, "mutually exclusive"),
         (&["--client-addr=0.0.0.0:1", "--insecure"], &[], None, 2, "advertise_client_addr"),
         (&["--client-addr=127.0.0.1:7401"], &[], None, 2, "must differ"),
         (&["--advertise-peer-addr=n1"], &[], None, 2, "--advertise-peer-addr"),
         (&["--advertise-peer-addr=n1:0"], &[], None, 2, "--advertise-peer-addr"),
         (&["--seeds=a:1,b"], &[], None, 2, "--seeds"),
-        (&["--value-bytes-max=17MiB"], &[], None, 2, "value_bytes_max must be 1 to 16MiB"),
+        (
+            &["--value-bytes-max=17MiB"],
+            &[],
+            None,
+            2,
+            "value_bytes_max must be between 1 byte and 16MiB",
+        ),
         (&["--value-bytes-max=0"], &[], None, 2, "value_bytes_max"),
-        (&["--bodies-bytes-max=64KiB"], &[], None, 2, "bodies_bytes_max"),
+        (&["--request-buffer-bytes=64KiB"], &[], None, 2, "request_buffer_bytes"),
         (&["--log-retain-bytes-max=1KiB"], &[], None, 2, "log_retain_bytes_max"),
         (&["--connections-max=0"], &[], None, 2, "connections_max must not be 0"),
         (&["--memory-bytes=4"], &[], None, 2, "memory_bytes must be at least 128MiB"),
         (&["--memory-bytes=50%"], &[], None, 2, "a size such as"),
         (&["--nodes-per-machine=0"], &[], None, 2, "nodes_per_machine must not be 0"),
-        (&["--compaction-bytes-per-second=2000GiB"], &[], None, 2, "1024GiB at most"),
+        (&["--compaction-bytes-per-second=2000GiB"], &[], None, 2, "at most 1024GiB"),
         (&["--idle-timeout=0s"], &[], None, 2, "idle_timeout must not be 0"),
     ];
     for (flags, variables, file, code, part) in table {
@@ -183,7 +197,7 @@ fn what_is_wrong_is_named_in_one_line() {
 #[test]
 fn help_and_version_are_printed_and_no_error() {
     for (flag, part) in
-        [("--help", "for clients. [default: 127.0.0.1:7400]"), ("--version", "kvnode")]
+        [("--help", "for HTTP clients. [default: 127.0.0.1:7400]"), ("--version", "kvnode")]
     {
         match load_from(&[flag], &[], None) {
             Ok(Invocation::Print(text)) => assert!(text.contains(part), "{text}"),

@@ -177,7 +177,7 @@ impl Setting for bool {
 }
 
 impl Setting for usize {
-    const EXPECTED: &'static str = "a whole number";
+    const EXPECTED: &'static str = "a non-negative integer";
 
     fn from_text(text: &str) -> Option<Self> {
         let is_decimal = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -194,7 +194,7 @@ impl Setting for usize {
 }
 
 impl Setting for u16 {
-    const EXPECTED: &'static str = "a whole number up to 65535";
+    const EXPECTED: &'static str = "an integer from 0 to 65535";
 
     fn from_text(text: &str) -> Option<Self> {
         usize::from_text(text)?.try_into().ok()
@@ -210,7 +210,7 @@ impl Setting for u16 {
 }
 
 impl Setting for Weight {
-    const EXPECTED: &'static str = "a whole number from 1";
+    const EXPECTED: &'static str = "a positive integer";
 
     fn from_text(text: &str) -> Option<Self> {
         Self::new(usize::from_text(text)?.try_into().ok()?).ok()
@@ -226,7 +226,7 @@ impl Setting for Weight {
 }
 
 impl Setting for Duration {
-    const EXPECTED: &'static str = "a time such as `500ms`, `5s` or `10m`";
+    const EXPECTED: &'static str = "a duration such as `500ms`, `5s` or `10m`";
 
     fn from_text(text: &str) -> Option<Self> {
         parse_duration(text)
@@ -258,9 +258,9 @@ macro_rules! parsed_labels {
 }
 
 parsed_labels! {
-    NodeName, "a name of 1 to 64 characters out of A-Z, a-z, 0-9, `.`, `_`, `-`",
+    NodeName, "a name of 1 to 64 characters from A-Z, a-z, 0-9, `.`, `_`, `-`",
         |text| Self::parse(text).ok(), ToString::to_string;
-    Zone, "a name of 1 to 64 characters out of A-Z, a-z, 0-9, `.`, `_`, `-`",
+    Zone, "a name of 1 to 64 characters from A-Z, a-z, 0-9, `.`, `_`, `-`",
         |text| Self::parse(text).ok(), ToString::to_string;
     SocketAddr, "an IP address and a port, such as `127.0.0.1:7400`",
         |text: &str| text.parse().ok(), ToString::to_string;
