@@ -88,7 +88,7 @@ impl Alarms {
         let is_of = |alarm: &Alarm| matches!(alarm, Alarm::UnreadableData { group, .. } if *group == replaced);
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(alarm) = last.iter().find(|alarm| is_of(alarm)) {
-            tracing::warn!("the data was taken anew from another node: {alarm}");
+            tracing::warn!("restored the data from another replica: {alarm}");
         }
         last.retain(|alarm| !is_of(alarm));
     }

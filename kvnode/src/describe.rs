@@ -176,7 +176,7 @@ pub fn status(
     let plan = state.plans.iter().rev().find(|plan| !plan.is_over());
     let read_only_until_ms = read_only_until(reports);
     let end_read_only =
-        || Some("the cluster is read-only: `kvctl read-only off` ends that".to_owned());
+        || Some("the cluster is read-only: `kvctl read-only off` enables writes".to_owned());
     ClusterStatus {
         cluster_id: state.cluster.to_string(),
         epoch: view.epoch(),
@@ -330,12 +330,12 @@ fn redundancy_status(bits: PartitionBits, redundancy: &Redundancy) -> Redundancy
 fn redundancy_sentence(redundancy: &Redundancy) -> String {
     let (copies, zones) = (redundancy.owners_per_partition, redundancy.zones_covered_min);
     let survives = match (redundancy.survives_zone_loss, redundancy.survives_node_loss) {
-        (true, _) => "the loss of any one zone stops nothing",
-        (false, true) => "the loss of any one node stops nothing, the loss of a zone may",
-        (false, false) => "the loss of any one node stops the partitions it holds",
+        (true, _) => "tolerates the loss of any one zone",
+        (false, true) => "tolerates the loss of any one node, but not of every zone",
+        (false, false) => "the loss of a node makes its partitions unavailable",
     };
     format!(
-        "{copies} of {} copies in at least {}: {survives}",
+        "{copies} of {} replicas in at least {}: {survives}",
         redundancy.replication_factor,
         count(zones, "zone")
     )

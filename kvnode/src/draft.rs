@@ -27,7 +27,7 @@ pub enum DraftRefusal {
     Rule(#[from] PlanRefusal),
     /// What a node would receive does not fit on its disk.
     #[error(
-        "node {node} would receive {} and has room for {}",
+        "node {node} would receive {} but has only {} available",
         readable_bytes(*needed),
         readable_bytes(*room)
     )]

@@ -78,7 +78,7 @@ pub enum FoundingStart {
 #[derive(Debug, Error)]
 pub enum InitError {
     /// A founder does not answer; nothing was changed.
-    #[error("{address} does not answer: {reason}; nothing was changed")]
+    #[error("{address} is not responding: {reason}; nothing was changed")]
     Unreachable {
         /// Its peer address.
         address: String,
@@ -114,7 +114,10 @@ pub enum InitError {
         ours: ClusterId,
     },
     /// A founder is no founder of the cluster that others accepted: it has to join instead.
-    #[error("cluster {cluster} was founded without {node} at {address}: let it join instead")]
+    #[error(
+        "cluster {cluster} was bootstrapped without {node} at {address}: add the node with `kvctl \
+         join`"
+    )]
     NotAFounder {
         /// Its peer address.
         address: String,
@@ -125,8 +128,8 @@ pub enum InitError {
     },
     /// The cluster that some founders accepted has changed since: the rest have to join.
     #[error(
-        "cluster {cluster} is at epoch {epoch} already, so {address} cannot be a founder of it any \
-         more: let it join instead"
+        "cluster {cluster} is already at epoch {epoch}, so {address} can no longer be an initial \
+         node: add it with `kvctl join`"
     )]
     TooLate {
         /// The cluster.
@@ -138,7 +141,8 @@ pub enum InitError {
     },
     /// The node asked belongs to a cluster that does not know the address: nobody there is called.
     #[error(
-        "this node belongs to cluster {cluster}, which has no node at {address}: let it join instead"
+        "this node belongs to cluster {cluster}, which has no node at {address}: add that node \
+         with `kvctl join`"
     )]
     Stranger {
         /// The address.
@@ -152,7 +156,7 @@ pub enum InitError {
     )]
     Seed(SeedInCluster),
     /// A founder refused what the others accepted.
-    #[error("{address} does not accept cluster {cluster}: {reason}")]
+    #[error("{address} rejected cluster {cluster}: {reason}")]
     Refused {
         /// Its peer address.
         address: String,
@@ -162,12 +166,12 @@ pub enum InitError {
         reason: String,
     },
     /// These nodes allow no ring; nothing was changed.
-    #[error("no cluster can be made of these nodes; nothing was changed")]
+    #[error("cannot bootstrap a cluster from these nodes; nothing was changed")]
     Impossible(#[from] FoundingError),
     /// A founder stopped answering half-way; run it again with the same nodes.
     #[error(
-        "{accepted} of {founders} founders have accepted cluster {cluster}, but {address} does not \
-         answer: {reason}; run it again with the same nodes"
+        "{accepted} of {founders} initial nodes have accepted cluster {cluster}, but {address} is \
+         not responding: {reason}; run `kvctl init` again with the same nodes"
     )]
     Interrupted {
         /// The cluster.
@@ -238,7 +242,7 @@ async fn identify(peers: &Peers, address: &str) -> Result<Identity, InitError> {
     let reason = match peers.call_address(address, PeerRequest::Identify, deadline).await {
         Ok((_, PeerAnswer::Identity(identity))) => return Ok(*identity),
         Ok((_, PeerAnswer::Refused(refusal))) => refusal.to_string(),
-        Ok(_) => "it answers something else".to_owned(),
+        Ok(_) => "unexpected response".to_owned(),
         Err(error) => error.to_string(),
     };
     Err(InitError::Unreachable { address: address.to_owned(), reason })
@@ -322,7 +326,7 @@ async fn accepted_founding(
     let Some(founding) = founding else {
         return Err(joined().unwrap_or_else(|| InitError::Unreachable {
             address: candidates[0].address.clone(),
-            reason: "none of these nodes was a founder of its cluster".to_owned(),
+            reason: "none of these nodes is an initial node of its cluster".to_owned(),
         }));
     };
     let cluster = founding.cluster;
@@ -347,7 +351,7 @@ async fn founding_at(peers: &Peers, address: &str) -> Result<Option<ClusterState
     let reason = match answer {
         Ok((_, PeerAnswer::Founding(founding))) => return Ok(founding.map(|state| *state)),
         Ok((_, PeerAnswer::Refused(refusal))) => refusal.to_string(),
-        Ok(_) => "it has accepted a cluster and does not say which".to_owned(),
+        Ok(_) => "the node has accepted a cluster but did not report which".to_owned(),
         Err(error) => error.to_string(),
     };
     Err(InitError::Unreachable { address: address.to_owned(), reason })
@@ -364,7 +368,7 @@ async fn epoch_at(peers: &Peers, address: &str) -> Result<Epoch, InitError> {
         // It accepted a cluster and has not come to use it.
         Ok((_, PeerAnswer::Refused(PeerRefusal::NotInitialised))) => return Ok(Epoch::ZERO),
         Ok((_, PeerAnswer::Refused(refusal))) => refusal.to_string(),
-        Ok(_) => "it answers something else".to_owned(),
+        Ok(_) => "unexpected response".to_owned(),
         Err(error) => error.to_string(),
     };
     Err(InitError::Unreachable { address: address.to_owned(), reason })
@@ -389,7 +393,7 @@ async fn accept_at(
         Ok((_, PeerAnswer::Refused(refusal))) => {
             return Err(InitError::Refused { address, cluster, reason: refusal.to_string() });
         }
-        Ok(_) => "it answers something else".to_owned(),
+        Ok(_) => "unexpected response".to_owned(),
         Err(error) => error.to_string(),
     };
     let (accepted, founders) = progress;
@@ -432,10 +436,10 @@ impl Acceptor {
             return Err(PeerRefusal::OtherCluster { cluster });
         }
         if !state.nodes.contains_key(&self.local.id()) {
-            return Err(bad("this node is not among the founders"));
+            return Err(bad("this node is not one of the initial nodes"));
         }
         if state.revision != FOUNDING_REVISION {
-            return Err(bad("this is not how a cluster begins"));
+            return Err(bad("invalid initial cluster state"));
         }
         // The node that runs the bootstrap knows only its own seeds.
         let is_other = |seed: &SeedInCluster| seed.cluster != state.cluster;

@@ -276,7 +276,7 @@ impl Metrics {
 
     fn render_process(&self, text: &mut String) {
         let name = "ringkv_build_info";
-        head(text, name, "gauge", "Version of the program.");
+        head(text, name, "gauge", "Version of kvnode.");
         line(text, format_args!("{name}{{version=\"{}\"}} 1", env!("CARGO_PKG_VERSION")));
 
         let name = "process_cpu_seconds_total";
@@ -285,13 +285,13 @@ impl Metrics {
         line(text, format_args!("{name} {}.{:09}", cpu.tv_sec, cpu.tv_nsec));
 
         let name = "process_start_time_seconds";
-        head(text, name, "gauge", "Start of the process, in unix time.");
+        head(text, name, "gauge", "Start time of the process, in Unix seconds.");
         let started = self.started.duration_since(UNIX_EPOCH).unwrap_or_default();
         line(text, format_args!("{name} {}", started.as_secs_f64()));
 
         if let Some(bytes) = resident_bytes() {
             let name = "process_resident_memory_bytes";
-            head(text, name, "gauge", "Memory in use.");
+            head(text, name, "gauge", "Resident memory in bytes.");
             line(text, format_args!("{name} {bytes}"));
         }
         if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
@@ -301,7 +301,7 @@ impl Metrics {
         }
         if let Some(most) = getrlimit(Resource::Nofile).current {
             let name = "process_max_fds";
-            head(text, name, "gauge", "File descriptors that may be open.");
+            head(text, name, "gauge", "Maximum number of open file descriptors.");
             line(text, format_args!("{name} {most}"));
         }
     }
@@ -353,7 +353,7 @@ impl HttpMetrics {
 
     fn render(&self, text: &mut String) {
         let name = "ringkv_http_requests_total";
-        head(text, name, "counter", "Requests answered, by operation and status.");
+        head(text, name, "counter", "HTTP requests completed, by operation and status.");
         let by_operation = self.series.chunks(STATUSES.len()).zip(Operation::ALL);
         for (series, operation) in by_operation.clone() {
             for (series, status) in series.iter().zip(STATUSES) {
@@ -366,14 +366,14 @@ impl HttpMetrics {
             }
         }
         let name = "ringkv_http_request_duration_seconds";
-        let help = "Time to answer a request, without that for sending a value, by operation.";
+        let help = "HTTP request latency, excluding the time to send a value, by operation.";
         head(text, name, "histogram", help);
         for (series, operation) in by_operation {
             // Without a series for each status: there would be seventeen times as many.
             Series::sum(series).render(text, name, operation.label());
         }
         let name = "ringkv_http_outdated_rings_total";
-        let help = "Requests on keys whose client named an older epoch than the one in force.";
+        let help = "Key requests from clients with an outdated ring epoch.";
         head(text, name, "counter", help);
         line(text, format_args!("{name} {}", self.outdated_rings.load(Ordering::Relaxed)));
         let name = "ringkv_http_connections";
@@ -400,7 +400,7 @@ impl RedisMetrics {
 
     fn render(&self, text: &mut String) {
         let name = "ringkv_redis_command_duration_seconds";
-        let help = "Time to execute a command of a Redis client, by what it does.";
+        let help = "Redis command latency, by operation.";
         head(text, name, "histogram", help);
         for (series, operation) in self.series.iter().zip(RedisOperation::ALL) {
             series.render(text, name, operation.label());

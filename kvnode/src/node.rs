@@ -117,7 +117,7 @@ pub enum StartError {
     #[error("{}", .0.explain(.1))]
     Fenced(Box<crate::admission::Fenced>, PathBuf),
     /// The opening of the store was interrupted.
-    #[error("the opening of the store was interrupted")]
+    #[error("interrupted while opening the store")]
     Interrupted(#[from] tokio::task::JoinError),
     /// A thread cannot be started.
     #[error("cannot start a thread")]
@@ -550,7 +550,7 @@ impl Node {
         }
         let left = self.groups.load().led_here();
         if left > 0 {
-            tracing::info!("stopping with {left} leaderships that no other node took");
+            tracing::info!("stopping with {left} leaderships that could not be transferred");
         }
         self.observing.finish().await;
         self.router.close();
@@ -564,15 +564,15 @@ impl Node {
             // A panic there has ended the process.
             let _ = thread.join();
             if let Err(error) = database.sync() {
-                tracing::error!(%error, "the last sync failed");
+                tracing::error!(%error, "the final sync failed");
             }
             // Tasks that were told to end let go of the store a moment later.
             if !database.close(CLOSE_PATIENCE) {
-                tracing::warn!("somebody still holds on to the store");
+                tracing::warn!("the store is still in use");
             }
         });
         if tokio::time::timeout(END_TIMEOUT, end).await.is_err() {
-            tracing::error!("the core's thread did not end in time");
+            tracing::error!("the core thread did not stop in time");
         }
     }
 

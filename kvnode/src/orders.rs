@@ -176,7 +176,7 @@ async fn reviewed(
             false => match prepared(service, &view, view.state.draft.clone()).await? {
                 Ok(made) if made.plan.digest.to_string() == digest => return Ok(made.plan),
                 Ok(_) => {
-                    let reason = "the staged changes are no longer those that were reviewed";
+                    let reason = "the staged changes were modified after the review";
                     OrderError::Stale(reason.to_owned())
                 }
                 Err(refusal) => refusal.into(),

@@ -41,7 +41,7 @@ enum Failure {
     Credentials(#[from] CredentialsError),
     #[error("{rule}")]
     Runtime { rule: &'static str, source: std::io::Error },
-    #[error("log_level is not understood")]
+    #[error("invalid log_level")]
     LogLevel(#[from] FilterError),
     #[error("cannot listen for clients on {address}")]
     Listen { address: SocketAddr, source: std::io::Error },
@@ -148,7 +148,10 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
         Invocation::Print(text) => {
             let mut output = std::io::stdout();
             let printed = output.write_all(text.as_bytes()).and_then(|()| output.flush());
-            printed.map_err(|source| Failure::Runtime { rule: "cannot print", source })
+            printed.map_err(|source| Failure::Runtime {
+                rule: "cannot write to standard output",
+                source,
+            })
         }
         Invocation::Run(config) => {
             logging::start(&config.log_level, config.log_format)?;
@@ -177,14 +180,14 @@ async fn serve_until_stopped(
     machine: &Machine,
     hooks: TestHooks,
 ) -> Result<(), Failure> {
-    let no_signals = |source| Failure::Runtime { rule: "cannot wait for signals", source };
+    let no_signals = |source| Failure::Runtime { rule: "cannot install signal handlers", source };
     let mut terminate = signal(SignalKind::terminate()).map_err(no_signals)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(no_signals)?;
     let metrics = Arc::new(Metrics::install().unwrap_or_default());
     let credentials = credentials(config)?;
     let audit = config.audit_file.clone().map(AuditLog::open).transpose();
     let audit = audit.map_err(|source| Failure::Runtime {
-        rule: "cannot write to the file that --audit-file names",
+        rule: "cannot write to the audit log (--audit-file)",
         source,
     })?;
 
@@ -203,7 +206,7 @@ async fn serve_until_stopped(
     let node = tokio::select! {
         node = Node::start(node_config(config, listened, credentials.clone(), hooks)) => Arc::new(node?),
         name = either(&mut terminate, &mut interrupt) => {
-            tracing::info!("stopping before the start was complete: {name}");
+            tracing::info!("stopping during startup: {name}");
             return Ok(());
         }
     };
@@ -237,7 +240,7 @@ async fn serve_until_stopped(
             tokio::select! {
                 () = node.give_space_back() => {}
                 name = either(&mut terminate, &mut interrupt) => {
-                    tracing::info!("stopping before all disk space was given back: {name}");
+                    tracing::info!("stopping before all disk space was reclaimed: {name}");
                 }
             }
         }
@@ -255,13 +258,15 @@ async fn serve_until_stopped(
         upkeep.abort();
         match Arc::into_inner(node) {
             Some(node) => node.stop().await,
-            None => tracing::error!("a request outlived its connection; stopping without order"),
+            None => {
+                tracing::error!("a request outlived its connection; skipping the graceful shutdown")
+            }
         }
     };
     tokio::select! {
         ended = tokio::time::timeout(STOP_TIMEOUT, orderly) => ended.map_err(|_| Failure::Overdue)?,
         name = either(&mut terminate, &mut interrupt) => {
-            tracing::warn!("stopping at once: second {name}");
+            tracing::warn!("stopping immediately: second {name}");
         }
     }
     tracing::info!("stopped");
@@ -298,7 +303,7 @@ fn log_sizing(config: &Config, machine: &Machine) {
         answers_bytes_max = %config.answers_bytes_max,
         background_jobs = config.background_jobs,
         open_files_max = config.open_files_max,
-        "sizes chosen"
+        "resource limits configured"
     );
     if let Some(warning) = config.memory_warning(machine) {
         tracing::warn!("{warning}");
@@ -373,7 +378,7 @@ fn end_the_process_on_panic() {
         let name = thread.name().unwrap_or("a thread");
         let line = panic.to_string().replace('\n', " ");
         // Nobody is left to tell if standard error is closed.
-        let _ = writeln!(std::io::stderr(), "kvnode: defect in {name}: {line}");
+        let _ = writeln!(std::io::stderr(), "kvnode: internal error in {name}: {line}");
         std::process::abort();
     }));
 }

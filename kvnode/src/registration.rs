@@ -62,20 +62,20 @@ fn told_to(local: &LocalNode, refusal: &ClusterRefusal) -> String {
     let known = known.as_ref().and_then(|view| view.node(local.id()));
     match (refusal, known.map(|known| &known.registration)) {
         (ClusterRefusal::ZoneInUse { zone, .. }, _) => format!(
-            "it has copies that count for zone {zone}: start it with `--zone {zone}`, or drain it \
-             before it moves to another zone"
+            "this node holds replicas in zone {zone}: start it with `--zone {zone}`, or drain it \
+             before you move it to another zone"
         ),
         (ClusterRefusal::NameTaken { .. }, Some(known)) => format!(
-            "another node is called {name}: start this one with `--name {}`, as it was",
+            "another node is named {name}: start this node with its previous name, `--name {}`",
             known.name
         ),
         (ClusterRefusal::NameTaken { .. }, None) => format!(
-            "another {name} is still up. To replace it, this node waits until that one is down, which \
-             it is some seconds after it stopped; otherwise it needs another name"
+            "another {name} is still up. This node can replace it a few seconds after it stops; \
+             if it is not a replacement, give this node another name"
         ),
         (ClusterRefusal::NameLeaving { .. }, _) => format!(
-            "another {name} is down and still keeps old copies of a plan: `kvctl remove {name}` gives \
-             them up"
+            "another {name} is down and still holds old replicas from a plan: evict it with \
+             `kvctl remove {name}`"
         ),
         (ClusterRefusal::Barred { .. }, _) => GIVEN_UP.to_owned(),
         (other, _) => other.to_string(),
@@ -175,7 +175,7 @@ impl Registrar {
             match &next {
                 // Said at the start, which is the only time that a node comes to this.
                 RegistrationState::Waiting => {}
-                RegistrationState::Asking => tracing::info!("asking to be registered"),
+                RegistrationState::Asking => tracing::info!("requesting registration"),
                 // The epoch alone is no news of this node.
                 RegistrationState::Registered { .. }
                     if matches!(state, RegistrationState::Registered { .. }) => {}
@@ -208,7 +208,8 @@ impl Registrar {
         match self.local.view().with(replaces) {
             Some(_member) => tracing::info!(
                 %epoch,
-                "registered to replace the {name} that is down: `kvctl replace {name} --now` does it"
+                "registered as the replacement for {name}, which is down: run `kvctl replace \
+                 {name} --now`"
             ),
             None => tracing::info!(%epoch, "registered"),
         }
@@ -239,7 +240,7 @@ impl Registrar {
             match self.peers.call_address(seed, request, deadline).await {
                 Ok((_, PeerAnswer::Registered(state))) => {
                     if let Err(refusal) = self.acceptor.accept(*state).await {
-                        tracing::error!(%seed, %refusal, "cannot belong to the seed's cluster");
+                        tracing::error!(%seed, %refusal, "cannot join the seed's cluster");
                     }
                     return self.standing(false);
                 }

@@ -115,12 +115,13 @@ impl Repairer {
         let (lost, help) = match nodes.iter().any(|node| view.state.is_barred(*node)) {
             true => (format!("{names} will not come back"), "Add a node with `kvctl join`"),
             false => (
-                format!("{names} has been down for long"),
+                format!("{names} has been down for too long"),
                 "Restart it, or add another node with `kvctl join`",
             ),
         };
-        let detail =
-            format!("{lost}, and the copies there cannot be restored elsewhere: {reason}. {help}");
+        let detail = format!(
+            "{lost}, and the affected replicas cannot be rebuilt elsewhere: {reason}. {help}"
+        );
         if self.alarms.set_standing(Standing::Unrepaired, Some(detail.clone())) {
             tracing::warn!(node = %names, "{detail}");
         }

@@ -159,9 +159,12 @@ impl Reporter {
             "replicas with writes that the cluster does not have are set aside ({groups}). To keep those writes, stop \
              {name} and run `kvnode backup` on its data directory. Then run `kvctl scrub --repair {name}`"
         ));
-        let disputed = groups(|it| it.is_disputed).map(|groups| format!(
-            "replicas contradict a leader, and no majority has settled which is right ({groups}): start all nodes"
-        ));
+        let disputed = groups(|it| it.is_disputed).map(|groups| {
+            format!(
+                "replicas conflict with a leader, and no majority is available to resolve the \
+                 conflict ({groups}): start all nodes"
+            )
+        });
         let differing =
             set_aside.into_iter().chain(disputed).map(|detail| ("history-differs", detail));
         let notices =
@@ -179,8 +182,8 @@ impl Reporter {
         if !damaged.is_empty() && !told.iter().any(|it| matches!(it, Alarm::UnreadableData { .. }))
         {
             let detail = format!(
-                "a damaged file is still in use, and nothing is compacted: replace this node by a new one \
-                 with an empty data directory ({})",
+                "a corrupt file is still in use, and compactions are paused: replace this node, \
+                 using another, empty data directory ({})",
                 damaged.join(", "),
             );
             alarms.push(AlarmReport { code: "unreadable-data".to_owned(), detail });
@@ -192,9 +195,12 @@ impl Reporter {
         let detail = match self.parts.disk.room() {
             DiskRoom::Enough => return alarms,
             DiskRoom::Low => {
-                "free space is below the reserve: other nodes lead while they have room"
+                "free space is below the reserve: leaderships move to nodes with free space"
             }
-            DiskRoom::Full => "free space is below half of the reserve: the node takes no writes",
+            DiskRoom::Full => {
+                "free space is below half of the reserve: the node has stopped accepting \
+                 replicated writes"
+            }
         };
         alarms.push(AlarmReport { code: "disk-full".to_owned(), detail: detail.to_owned() });
         alarms

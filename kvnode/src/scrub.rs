@@ -144,7 +144,7 @@ fn copies_to_replace(
         }
         let holders: BTreeSet<NodeId> = alike.iter().flatten().copied().collect();
         if holders.is_subset(wrong) {
-            return malformed(format!("no copy of partition {partition} would be left"));
+            return malformed(format!("no replica of partition {partition} would be left"));
         }
         for node in holders.intersection(wrong) {
             wanted.entry(*node).or_default().push(partition);
@@ -159,7 +159,7 @@ fn copies_to_replace(
     }
     if wanted.is_empty() {
         let names = all_of(wrong.iter().map(|node| name_of(view, *node)));
-        return malformed(format!("no copy is known on {names} that differs from others"));
+        return malformed(format!("no divergent replica is known on {names}"));
     }
     Ok(wanted)
 }

@@ -38,19 +38,19 @@ pub use node::NodeService;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TransferError {
     /// No node has this name.
-    #[error("no node is called {name}")]
+    #[error("no node is named {name}")]
     NoSuchNode {
         /// The name.
         name: NodeName,
     },
     /// No partition has this number.
-    #[error("there is no partition {partition}")]
+    #[error("partition {partition} does not exist")]
     NoSuchPartition {
         /// The number.
         partition: PartitionId,
     },
     /// The node that should lead is no owner of the partition.
-    #[error("{name} is no owner of partition {partition}")]
+    #[error("{name} is not an owner of partition {partition}")]
     NotAnOwner {
         /// The node.
         name: NodeName,

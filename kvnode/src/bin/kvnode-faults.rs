@@ -30,7 +30,7 @@ fn main() -> ExitCode {
         }
         let name = arguments.next().unwrap_or_default();
         if !set(&mut faults, &name.to_string_lossy()) {
-            eprintln!("kvnode-faults: {} is no fault", name.display());
+            eprintln!("kvnode-faults: unknown fault {}", name.display());
             return ExitCode::from(2);
         }
     }

@@ -103,21 +103,21 @@ struct Copy {
 /// Why an attempt was given up.
 #[derive(Debug, Error)]
 enum CopyError {
-    #[error("the source does not have the snapshot any more")]
+    #[error("the snapshot is no longer available on the source node")]
     Gone,
-    #[error("no chunk came for {} s; the last attempt: {last}", PROGRESS_TIMEOUT.as_secs())]
+    #[error("no chunk received for {} s; last attempt: {last}", PROGRESS_TIMEOUT.as_secs())]
     Stalled { last: String },
-    #[error("the source is down")]
+    #[error("the source node is down")]
     SourceDown,
-    #[error("the disk has no room for it")]
+    #[error("not enough free disk space for the snapshot")]
     DiskFull,
-    #[error("how much room the disk has cannot be seen")]
+    #[error("cannot determine the free disk space")]
     DiskUnknown(#[source] io::Error),
-    #[error("the snapshot cannot be installed")]
+    #[error("cannot install the snapshot")]
     Install(#[from] InstallError),
     #[error(transparent)]
     Stopping(#[from] Stopping),
-    #[error("group 0 has no snapshot files")]
+    #[error("the membership service has no snapshot files")]
     NotAPartition,
 }
 
@@ -268,9 +268,9 @@ impl Copier {
         let (partition, from) = (group.label(), self.parts.peers.name_of(source));
         let error = chain(error);
         if self.failures.failed(source, &error) {
-            tracing::warn!(%partition, %from, "copy failed: {error}");
+            tracing::warn!(%partition, %from, "snapshot transfer failed: {error}");
         } else {
-            tracing::debug!(%partition, %from, "copy failed: {error}");
+            tracing::debug!(%partition, %from, "snapshot transfer failed: {error}");
         }
     }
 
@@ -308,7 +308,7 @@ impl Copier {
                 {
                     let (partition, from) =
                         (copy.group.label(), self.parts.peers.name_of(copy.source));
-                    tracing::warn!(%partition, %from, chunk = number, "damaged chunk: {source}");
+                    tracing::warn!(%partition, %from, chunk = number, "corrupt chunk: {source}");
                     counter!("ringkv_copy_damaged_chunks_total").increment(1);
                     attempts += 1;
                     chunk = self.fetch(copy, number).await?;
@@ -351,7 +351,7 @@ impl Copier {
                     }
                     refusal.to_string()
                 }
-                Ok(_) => "an answer to another request".to_owned(),
+                Ok(_) => "the response belongs to another request".to_owned(),
                 Err(error) => error.to_string(),
             };
             throttle.refund(chunk_bytes);

@@ -148,7 +148,7 @@ impl SnapshotSource {
             }
             Ok(Err(error)) => {
                 let partition = group.label();
-                tracing::warn!(%partition, chunk = number, "cannot read a copy to send it: {error}");
+                tracing::warn!(%partition, chunk = number, "cannot read a snapshot to send it: {error}");
                 answerer.refuse(PeerRefusal::Storage { reason: error.to_string() });
             }
             Err(_stopping) => answerer.refuse(PeerRefusal::ShuttingDown),

@@ -271,7 +271,7 @@ impl Workshop {
             Job::ReclaimLog { group } => self.database.reclaim_log(group),
             Job::SweepGeneration { partition, generation } => {
                 if let Err(error) = self.database.delete_generation(partition, generation) {
-                    tracing::warn!(%partition, %generation, %error, "cannot sweep old data yet");
+                    tracing::warn!(%partition, %generation, %error, "cannot delete obsolete data yet");
                 }
             }
         }
@@ -329,7 +329,7 @@ impl Workshop {
 
     fn build(&self, group: GroupId) -> Option<BuiltSnapshot> {
         if !self.disk.has_room_for(self.bytes_of(group)).unwrap_or(true) {
-            self.tell_build(group, Some("the disk has no room for it"));
+            self.tell_build(group, Some("not enough free disk space for the snapshot"));
             return None;
         }
         let mut pace = |_bytes| match self.stopping.load(Ordering::Relaxed) {
@@ -362,7 +362,7 @@ impl Workshop {
         };
         if self.builds.failed((), trouble) {
             let partition = group.label();
-            tracing::warn!(%partition, "cannot make a copy for another node: {trouble}");
+            tracing::warn!(%partition, "cannot create a snapshot for another node: {trouble}");
         }
     }
 

@@ -158,7 +158,7 @@ impl Executor {
                 // A node that is old, faulty or taken over says it again and again.
                 if self.refused.failed((from, discriminant(&why)), "") {
                     let (partition, node) = (group.label(), self.peers.name_of(from));
-                    tracing::error!(%node, %partition, "refused a message of another node: {why}");
+                    tracing::error!(%node, %partition, "rejected a message from another node: {why}");
                 }
             }
         }

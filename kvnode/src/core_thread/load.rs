@@ -37,14 +37,14 @@ impl LoadReport {
         match (logged, load.pace) {
             (Pace::KeepsUp | Pace::Strained, Pace::Behind) => {
                 tracing::warn!(
-                    "this node is behind and takes no writes until it recovers: {limit}"
+                    "this node is overloaded and accepts no writes until it recovers: {limit}"
                 );
             }
             (Pace::KeepsUp, Pace::Strained) if is_due && load.pressure.per_mille > 0 => {
                 tracing::warn!("this node is under write pressure: {limit}");
             }
             (Pace::Strained | Pace::Behind, Pace::KeepsUp) => {
-                tracing::info!("this node keeps up with writes again");
+                tracing::info!("this node is no longer under write pressure");
             }
             _ => return,
         }

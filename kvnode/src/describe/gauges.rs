@@ -26,13 +26,13 @@ pub fn render(view: &View, here: NodeId, own: &Reports, view_age: Duration) -> S
     availability(&mut text, view, here, own, view_age < CONFIRMED_WITHIN);
     let one = |value: f64| [(String::new(), value)];
     let name = "ringkv_view_age_seconds";
-    let help = "Time since the cluster state known here was last confirmed.";
+    let help = "Time since this node's cluster state was last confirmed as current.";
     gauge(&mut text, name, help, &one(view_age.as_secs_f64()));
 
     let alarms = own.get(&here).map_or(&[][..], |report| &report.alarms);
     let count = |code: &str| alarms.iter().filter(|alarm| alarm.code == code).count() as f64;
     let series = ALARM_CODES.map(|code| (format!("code=\"{code}\""), count(code)));
-    gauge(&mut text, "ringkv_alarms_active", "Alarms of this node that stand, by code.", &series);
+    gauge(&mut text, "ringkv_alarms_active", "Active alarms on this node, by code.", &series);
     plans(&mut text, view);
     text
 }
@@ -48,11 +48,11 @@ pub fn hottest_keys(keys: &HottestKeys) -> String {
     let [reads, writes, bytes] = series;
     let mut text = String::new();
     let name = "ringkv_hottest_key_requests_per_second";
-    let help =
-        "Reads and writes per second of the keys of this node that are read and written most.";
+    let help = "Requests per second for the most read and the most written key on this node.";
     gauge(&mut text, name, help, &[reads, writes]);
     let name = "ringkv_hottest_key_bytes_per_second";
-    let help = "Bytes per second that are read of or written to one key of this node, at most.";
+    let help =
+        "Highest read or write throughput of a single key on this node, in bytes per second.";
     gauge(&mut text, name, help, &[(String::new(), bytes.1)]);
     text
 }
@@ -62,11 +62,11 @@ pub fn load(report: &NodeReport) -> String {
     let mut text = String::new();
     type Figure = fn(&ReplicaReport) -> u64;
     let figures: [(&str, &str, Figure); 3] = [
-        ("ringkv_replicas", "Replicas of partitions on this node, by role.", |_| 1),
-        ("ringkv_keys", "Keys in the replicas on this node, estimated, by role.", |it| it.keys),
+        ("ringkv_replicas", "Partition replicas on this node, by role.", |_| 1),
+        ("ringkv_keys", "Estimated number of keys in this node's replicas, by role.", |it| it.keys),
         (
             "ringkv_data_bytes",
-            "Bytes of keys and values in the replicas on this node before compression, estimated, by role.",
+            "Estimated uncompressed size of keys and values in this node's replicas, by role.",
             |it| it.bytes,
         ),
     ];
@@ -84,18 +84,18 @@ pub fn load(report: &NodeReport) -> String {
         gauge(&mut text, name, help, &series);
     }
     for (name, help, value) in [
-        ("ringkv_log_bytes", "Bytes of Raft logs.", report.log_bytes),
+        ("ringkv_log_bytes", "Size of the Raft logs in bytes.", report.log_bytes),
         (
             "ringkv_disk_available_bytes",
-            "Bytes free on the file system of the data directory.",
+            "Free bytes on the file system of the data directory.",
             report.disk_available,
         ),
         (
             "ringkv_disk_size_bytes",
-            "Bytes of the file system of the data directory.",
+            "Size of the file system of the data directory in bytes.",
             report.disk_total,
         ),
-        ("ringkv_disk_reserve_bytes", "Bytes that the node keeps free there.", report.disk_reserve),
+        ("ringkv_disk_reserve_bytes", "Configured disk reserve in bytes.", report.disk_reserve),
     ] {
         gauge(&mut text, name, help, &[(String::new(), value as f64)]);
     }
@@ -112,10 +112,10 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
     let survey = Survey { view, reports: own, is_live };
     let (partitions, cluster_group) = (survey.partitions(), survey.cluster_group());
     let gauges = [
-        ("ringkv_partitions", "Partitions of the cluster.", partitions.groups),
+        ("ringkv_partitions", "Number of partitions in the cluster.", partitions.groups),
         (
             "ringkv_partitions_without_leader",
-            "Partitions that are unavailable: without a leader or a majority of their replicas.",
+            "Partitions that are unavailable because they have no leader or no majority.",
             partitions.without_leader,
         ),
         (
@@ -125,7 +125,7 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
         ),
         (
             "ringkv_membership_available",
-            "1 if this node reaches a leader of the cluster state, so that membership can change.",
+            "1 if this node can reach the leader of the membership service, otherwise 0.",
             if is_confirmed { cluster_group.with_leader() } else { 0 },
         ),
     ];
@@ -138,7 +138,7 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
         ("of=\"zone\"".to_owned(), most(partitions.stopped_by_zone.values().max())),
     ];
     let help =
-        "Partitions that the loss of one more node, or zone, would make unavailable, at most.";
+        "Maximum number of partitions that one more node or zone failure would make unavailable.";
     gauge(text, "ringkv_partitions_at_risk", help, &at_risk);
     if let Some(record) = view.node(here) {
         let node = &record.registration;
@@ -158,9 +158,9 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
         }
         up.entry(labels).and_modify(|known| *known = known.min(is_up)).or_insert(is_up);
     }
-    let help = "1 if the node is up as this one sees it, 0 if it is down.";
+    let help = "1 if this node considers the node up, 0 if down.";
     gauge(text, "ringkv_node_up", help, &up.into_iter().collect::<Vec<_>>());
-    let help = "1 for each node in maintenance, which is expected back.";
+    let help = "1 for each node in maintenance mode.";
     gauge(text, "ringkv_node_maintenance", help, &maintained);
 }
 
@@ -175,16 +175,16 @@ fn plans(text: &mut String, view: &View) {
         let count = stages.get(&stage).copied().unwrap_or(0);
         (format!("stage=\"{}\"", stage.name()), f64::from(count))
     });
-    let help = "Moves of partitions of the plans under way, by stage.";
+    let help = "Moves in running plans, by stage.";
     gauge(text, "ringkv_plan_moves", help, &series);
 
     let bytes = open.iter().map(|plan| copied_bytes(view, plan));
     let (done, total) = bytes.fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
     let paused = open.iter().filter(|plan| plan.paused).count();
     let gauges = [
-        ("ringkv_plan_copied_bytes", "Bytes that the plans under way have copied.", done),
-        ("ringkv_plan_bytes", "Bytes that the plans under way copy in all, estimated.", total),
-        ("ringkv_plans_paused", "Plans under way that are paused.", paused as u64),
+        ("ringkv_plan_copied_bytes", "Bytes transferred by running plans.", done),
+        ("ringkv_plan_bytes", "Estimated total bytes to transfer for running plans.", total),
+        ("ringkv_plans_paused", "Number of paused plans.", paused as u64),
     ];
     for (name, help, value) in gauges {
         gauge(text, name, help, &[(String::new(), value as f64)]);

@@ -109,7 +109,7 @@ pub fn cluster_alarms(view: &View, nodes: &[NodeStatus], reports: &Reports) -> V
     let mut alarms = Vec::new();
     let reason = |node: NodeId| reports.values().find_map(|report| report.unreachable.get(&node));
     for node in nodes.iter().filter(is_down) {
-        let why = reason(node.id).map_or("it does not answer", String::as_str);
+        let why = reason(node.id).map_or("not responding", String::as_str);
         let detail = format!("{} ({}): {why}", node.name, node.zone);
         alarms.push(Alarm { code: "node-down".to_owned(), detail });
     }

@@ -61,14 +61,22 @@ pub fn series(report: &NodeReport) -> String {
     busiest.sort_by_key(|replica| replica.partition);
     type Figure = fn(&ReplicaReport) -> f64;
     let figures: [(&str, &str, Figure); 4] = [
-        ("ringkv_partition_keys", "Keys of a replica here, estimated.", |it| it.keys as f64),
-        ("ringkv_partition_bytes", "Bytes of a replica here, estimated.", |it| it.bytes as f64),
-        ("ringkv_partition_reads_per_second", "Reads that a replica here served, lately.", |it| {
-            it.millireads as f64 / 1000.0
+        ("ringkv_partition_keys", "Estimated number of keys in the local replica.", |it| {
+            it.keys as f64
         }),
-        ("ringkv_partition_writes_per_second", "Writes that a leader here took, lately.", |it| {
-            it.milliwrites as f64 / 1000.0
+        ("ringkv_partition_bytes", "Estimated size of the local replica in bytes.", |it| {
+            it.bytes as f64
         }),
+        (
+            "ringkv_partition_reads_per_second",
+            "Recent rate of reads served by the local replica.",
+            |it| it.millireads as f64 / 1000.0,
+        ),
+        (
+            "ringkv_partition_writes_per_second",
+            "Recent rate of writes accepted by the local leader.",
+            |it| it.milliwrites as f64 / 1000.0,
+        ),
     ];
     let mut text = String::new();
     for (name, help, figure) in figures {

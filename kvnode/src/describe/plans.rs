@@ -402,7 +402,7 @@ fn explain(view: &View, plan: &Plan, it: &Move, reports: &Reports) -> migration:
 fn in_grace(view: &View, plan: &Plan) -> &'static str {
     match can_roll_back(view, plan) {
         true => migration::AFTER_THE_SWAP,
-        false => "kvctl migrate end-grace (deletes the old copies now)",
+        false => "kvctl migrate end-grace (deletes the old replicas now)",
     }
 }
 
@@ -431,7 +431,7 @@ fn without_majority(view: &View, reports: &Reports) -> Option<(String, Option<St
     }
     let names = all_of(silent.iter().map(|node| name_of(view, *node)));
     let reason = format!(
-        "no plan can go on: {} of the {} nodes that manage the cluster state do not answer",
+        "no plan can proceed: {} of the {} nodes of the membership service are not responding",
         silent.len(),
         voters.len()
     );
@@ -446,21 +446,21 @@ fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<&'static str>) {
         Phase::Finished { .. } => (words("the plan is finished"), None),
         Phase::Aborted { reason, .. } => match plan.is_over() {
             true => (format!("the plan was aborted: {}", with_names(reason, view)), None),
-            false => (words("the plan was aborted; its copies are being deleted"), None),
+            false => (words("the plan was aborted; its new replicas are being deleted"), None),
         },
         Phase::Moving | Phase::Published { .. } if plan.paused => {
             (words("the plan is paused"), Some("kvctl migrate resume"))
         }
         Phase::Moving | Phase::Published { .. } if blocked => (words("moves are blocked"), None),
         Phase::Moving => {
-            (words("data is being copied and verified; then the new ring is published"), None)
+            (words("data is being transferred and verified; then the new ring is published"), None)
         }
         Phase::Published { .. } if !plan.is_serving() => (
             words("the new ring is published; partitions are switching to their new replicas"),
             None,
         ),
         Phase::Published { .. } if grace_ends_at(view, plan).is_some() => (
-            words("the new ring is in use; old copies are kept until the grace period ends"),
+            words("the new ring is in use; old replicas are kept until the grace period ends"),
             Some(in_grace(view, plan)),
         ),
         Phase::Published { .. } => (unmet(plan.signals.as_ref()), None),
@@ -476,7 +476,7 @@ fn unmet(signals: Option<&Signals>) -> String {
         (it.backlog, "log entries are not replicated yet"),
         (u64::from(it.misrouted_per_mille), "per mille of requests are misrouted"),
         (u64::from(it.unverified), "moves are not verified after the switch"),
-        (u64::from(it.copies_left), "old copies are not deleted yet"),
+        (u64::from(it.copies_left), "old replicas are not deleted yet"),
     ];
     let parts = counts.iter().filter(|(count, _)| *count > 0);
     let parts: Vec<String> = parts.map(|(count, what)| format!("{count} {what}")).collect();

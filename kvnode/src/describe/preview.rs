@@ -175,11 +175,11 @@ fn risks(view: &View, plan: &RingPlan) -> Vec<String> {
     }
     fatal.sort_unstable();
     risks.push(match fatal.as_slice() {
-        [] => "any one node may fail without interrupting the service".to_owned(),
+        [] => "any one node can fail without interrupting the service".to_owned(),
         fatal => {
             let most = fatal.iter().map(|(_, stopped)| *stopped).max().unwrap_or(0);
             let names = any_of(fatal.iter().map(|(name, _)| name));
-            format!("if {names} fails, up to {most} partitions stop until it is back")
+            format!("if {names} fails, up to {most} partitions are unavailable until it returns")
         }
     });
     let mut zones: Vec<_> = view.ring.nodes().iter().map(|node| &node.zone).collect();
@@ -191,13 +191,13 @@ fn risks(view: &View, plan: &RingPlan) -> Vec<String> {
         .filter(|zone| stopped(view, |owner| gone(owner) || zone_of(owner) == Some(**zone)) > 0);
     let fatal: Vec<&str> = fatal.map(|zone| zone.as_str()).collect();
     if !fatal.is_empty() {
-        risks.push(format!("if zone {} fails, partitions stop", any_of(fatal)));
+        risks.push(format!("if zone {} fails, some partitions become unavailable", any_of(fatal)));
     }
     let targets = plan.nodes.iter().filter(|node| node.copies_gained > 0);
     let (down, live): (Vec<_>, Vec<_>) = targets.map(|node| node.node).partition(|id| gone(*id));
     let down = sorted(down.into_iter().map(|node| name_of(view, node)));
     if !down.is_empty() {
-        risks.push(format!("the plan has to wait for {}, down now", all_of(down)));
+        risks.push(format!("the plan has to wait for {} (currently down)", all_of(down)));
     }
     let targets = sorted(live.into_iter().map(|node| name_of(view, node)));
     if !targets.is_empty() {

@@ -74,7 +74,7 @@ fn now(
     });
     let (text, cause) = match partitions.without_leader {
         0 if !can_change_membership => {
-            (format!("changes of membership; all {all} partitions are served"), "; ")
+            (format!("membership changes; all {all} partitions are served"), "; ")
         }
         0 if partitions.read_only > 0 => {
             let disks = all_of(nodes.iter().filter(has_full_disk).map(|node| &node.name));
@@ -121,12 +121,12 @@ fn at_risk(
     let stopped = |most| format!("up to {}", count(most, "partition"));
     match (of_a_node, of_a_zone) {
         (0, 0) if partitions.with_leader() == 0 && partitions.electing > 0 => {
-            "not known until leaders are elected".to_owned()
+            "unknown until leaders are elected".to_owned()
         }
         _ if partitions.without_leader > partitions.electing && partitions.with_leader() > 0 => {
             let lost = partitions.without_leader - partitions.electing;
             format!(
-                "the data of {}: another failure may destroy its last copy",
+                "the data of {}: another failure may destroy the last replica",
                 count(lost, "partition")
             )
         }
@@ -134,10 +134,10 @@ fn at_risk(
             "nothing more: no partition is available".to_owned()
         }
         (0, 0) if !cluster_group.stopped_by_node.is_empty() => {
-            format!("changes of membership if {} fails", names(&cluster_group.stopped_by_node))
+            format!("membership changes if {} fails", names(&cluster_group.stopped_by_node))
         }
         (0, 0) if partitions.read_only > 0 => {
-            "no reads: any one node or any one zone can fail".to_owned()
+            "reads are safe: any one node or any one zone can fail".to_owned()
         }
         (0, 0) => "nothing: any one node or any one zone can fail".to_owned(),
         (0, _) => format!("{} if {zone} fails", stopped(of_a_zone)),
@@ -200,7 +200,7 @@ fn restart(view: &View, nodes: &[NodeStatus], availability: &AvailabilityStatus)
     let name = &first.name;
     if down.len() > 1 && down.len() + 1 == nodes.len() {
         let here = nodes.iter().find(|node| node.info.is_some()).map(|node| &node.name)?;
-        return Some(format!("{here} reaches no other node: ask another one, or {start}"));
+        return Some(format!("{here} cannot reach any other node: query another node, or {start}"));
     }
     Some(match first.stage {
         // A majority has to be back before anything else helps.
@@ -212,7 +212,7 @@ fn restart(view: &View, nodes: &[NodeStatus], availability: &AvailabilityStatus)
         }
         _ if !availability.is_full || down.len() > 1 => start,
         NodeStage::Member => format!(
-            "{start}; if its disk is lost, start it with an empty one, then \
+            "{start}; if its disk is lost, start it with another, empty data directory, then \
              `kvctl replace {name} --now`"
         ),
         // Cancelled, a repair would only begin again.
@@ -220,7 +220,7 @@ fn restart(view: &View, nodes: &[NodeStatus], availability: &AvailabilityStatus)
             format!("{start}, or `kvctl migrate cancel`")
         }
         _ if first.state != NodeState::Spare => start,
-        _ => format!("{start}, or forget it: `kvctl remove {name}`"),
+        _ => format!("{start}, or remove it: `kvctl remove {name}`"),
     })
 }
 
@@ -253,12 +253,12 @@ fn plan_step(view: &View, plan: &Plan) -> Option<String> {
             Some(format!("plan {id} is paused: `kvctl migrate resume`"))
         }
         Phase::Moving if view.state.settings.copy_rate(&plan.changes) == 0 => Some(format!(
-            "copies of plan {id} are paused: `kvctl migrate throttle --bytes-per-second 64MiB`"
+            "transfers of plan {id} are paused: `kvctl migrate throttle --bytes-per-second 64MiB`"
         )),
-        Phase::Moving => Some(format!("plan {id} is under way: `kvctl migrate watch`")),
+        Phase::Moving => Some(format!("plan {id} is in progress: `kvctl migrate watch`")),
         Phase::Published { .. } if is_in_grace(view, plan) => None,
         Phase::Published { .. } => {
-            Some(format!("plan {id} is being finished: `kvctl migrate watch --wait`"))
+            Some(format!("plan {id} is finishing: `kvctl migrate watch --wait`"))
         }
         Phase::Finished { .. } | Phase::Aborted { .. } => None,
     }
@@ -276,7 +276,7 @@ fn grace(view: &View, plan: &Plan) -> Option<String> {
         false => "",
     };
     Some(format!(
-        "none; old copies are kept until {until} (`kvctl migrate end-grace` deletes them{back})"
+        "none; old replicas are kept until {until} (`kvctl migrate end-grace` deletes them{back})"
     ))
 }
 
@@ -301,7 +301,7 @@ fn correct(nodes: &[NodeStatus]) -> Option<String> {
 
 fn end_maintenance(view: &View) -> Option<String> {
     let name = in_maintenance(view).into_iter().next()?;
-    Some(format!("{name} is in maintenance: `kvctl node maintenance off {name}` when it is done"))
+    Some(format!("{name} is in maintenance: `kvctl node maintenance off {name}` when you are done"))
 }
 
 /// Spares to use, and nodes that are missing.
@@ -311,16 +311,17 @@ fn grow(nodes: &[NodeStatus], redundancy: &Redundancy) -> Option<String> {
     let spares: Vec<_> = nodes.iter().filter(is_spare).collect();
     match spares.as_slice() {
         [] if redundancy.under_replicated => Some(format!(
-            "start more nodes, then `kvctl join`: {} copies are wanted",
+            "start more nodes, then `kvctl join`: the replication factor is {}",
             redundancy.replication_factor
         )),
-        [] if redundancy.fewer_zones_than_replicas => {
-            Some("start nodes in another zone: some zone holds several copies".to_owned())
-        }
+        [] if redundancy.fewer_zones_than_replicas => Some(
+            "start nodes in another zone: a zone holds several replicas of the same partition"
+                .to_owned(),
+        ),
         [] => None,
-        [node] => Some(format!("{} holds nothing yet: `kvctl join {}`", node.name, node.name)),
+        [node] => Some(format!("{} holds no data yet: `kvctl join {}`", node.name, node.name)),
         spares => {
-            Some(format!("{} nodes hold nothing yet: `kvctl join --all-spares`", spares.len()))
+            Some(format!("{} nodes hold no data yet: `kvctl join --all-spares`", spares.len()))
         }
     }
 }

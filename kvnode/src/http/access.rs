@@ -80,14 +80,16 @@ impl Caller {
             Entrance::Open => Ok(Self::Anybody),
             Entrance::Operator => Ok(Self::Operator),
             Entrance::Unencrypted => {
-                let detail = "this node takes encrypted connections only: use https://";
+                let detail = "this node accepts only TLS connections: use https://";
                 Err(refuse(ProblemCode::TlsRequired, detail))
             }
             Entrance::Encrypted => match one_of(&head.headers)? {
                 None => Ok(Self::Nobody),
                 Some(value) => {
                     let token = token_in(value, head);
-                    let token = token.ok_or_else(|| unauthenticated("the token is not one"))?;
+                    let token = token.ok_or_else(|| {
+                        unauthenticated("invalid token: expected `rk_<id>_<secret>`")
+                    })?;
                     Self::of_token(app, &token).await
                 }
             },
@@ -110,7 +112,7 @@ impl Caller {
     async fn found_later(app: &App, token: &Token) -> Result<Self, Refusal> {
         app.catch_up().await;
         Self::known(app, token)?
-            .ok_or_else(|| unauthenticated("the token is unknown, or was revoked"))
+            .ok_or_else(|| unauthenticated("the token is unknown or was revoked"))
     }
 
     /// Who has a token, as far as this node knows.
@@ -143,7 +145,7 @@ impl Caller {
             Self::Anybody | Self::Operator => return Ok(()),
             Self::Nobody if need == Need::Nothing => return Ok(()),
             Self::Nobody => {
-                return Err(unauthenticated("send a token: `Authorization: Bearer rk_...`"));
+                return Err(unauthenticated("missing token: send `Authorization: Bearer rk_...`"));
             }
             Self::Holder(view, id) => match view.state.access_tokens.by_id.get(id) {
                 Some(token) => &token.scopes,
@@ -152,16 +154,19 @@ impl Caller {
         };
         let (is_allowed, wanted) = match need {
             Need::Nothing | Need::Token => return Ok(()),
-            Need::Read(keys) => (scopes.may_read(keys), "reading these keys"),
-            Need::Write(keys) => (scopes.may_write(keys), "writing these keys"),
-            Need::Metrics => (scopes.metrics || scopes.admin, "the scope `metrics`"),
-            Need::View => (scopes.view || scopes.admin, "the scope `view`"),
-            Need::Admin => (scopes.admin, "the scope `admin`"),
+            Need::Read(keys) => (scopes.may_read(keys), "read access to these keys"),
+            Need::Write(keys) => (scopes.may_write(keys), "write access to these keys"),
+            Need::Metrics => (scopes.metrics || scopes.admin, "the `metrics` scope"),
+            Need::View => (scopes.view || scopes.admin, "the `view` scope"),
+            Need::Admin => (scopes.admin, "the `admin` scope"),
         };
         if is_allowed {
             return Ok(());
         }
-        Err(refuse(ProblemCode::Forbidden, format!("the token does not allow {wanted}")))
+        Err(refuse(
+            ProblemCode::Forbidden,
+            format!("the token does not allow this request: it lacks {wanted}"),
+        ))
     }
 
     /// Whether the caller may still do something: its token may have been revoked since, or have expired.
@@ -205,7 +210,7 @@ fn one_of(headers: &HeaderMap) -> Result<Option<&HeaderValue>, Refusal> {
     let first = shown.next();
     match shown.next() {
         None => Ok(first),
-        Some(_) => Err(unauthenticated("send one token, not several")),
+        Some(_) => Err(unauthenticated("the request has several tokens: send only one")),
     }
 }
 

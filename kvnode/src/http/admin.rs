@@ -36,17 +36,17 @@ const FOUNDERS_MAX: usize = 1024;
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ReplicasParams {
-    /// Tell of the replicas one by one.
+    /// Include details of each replica.
     #[serde(default)]
     replicas: bool,
 }
 
-/// Get what a node says of itself.
+/// Get the status of this node.
 #[utoipa::path(
     get,
     path = NODE_PATH,
     params(ReplicasParams),
-    responses((status = 200, description = "What it says", body = NodeInfo))
+    responses((status = 200, description = "The node's status", body = NodeInfo))
 )]
 pub async fn node(
     State(app): State<Arc<App>>,
@@ -55,12 +55,12 @@ pub async fn node(
     Json(app.service().node_info(params.replicas).await)
 }
 
-/// Get the cluster's status, and what all nodes that answer say of themselves.
+/// Get the status of the cluster and of every node that responds.
 #[utoipa::path(
     get,
     path = STATUS_PATH,
     params(ReplicasParams),
-    responses((status = 200, description = "The status", body = ClusterStatus))
+    responses((status = 200, description = "The cluster status", body = ClusterStatus))
 )]
 pub async fn status(
     State(app): State<Arc<App>>,
@@ -88,7 +88,7 @@ pub async fn status_of(
     status
 }
 
-/// Get the rings that were published.
+/// Get the history of published rings.
 #[utoipa::path(
     get,
     path = RING_HISTORY_PATH,
@@ -107,15 +107,15 @@ pub async fn ring_history(
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct PartitionsParams {
-    /// Also tell of replicas that do not lead.
+    /// Include followers.
     #[serde(default)]
     replicas: bool,
-    /// Ask all nodes, and tell of those that answer within a second.
+    /// Query all nodes, and include those that respond within one second.
     #[serde(default)]
     cluster: bool,
 }
 
-/// Get how much the partitions that this node leads hold and are asked for.
+/// Get the size and load of the partitions that this node leads.
 #[utoipa::path(
     get,
     path = PARTITIONS_PATH,
@@ -131,12 +131,12 @@ pub async fn partitions(
     Ok(Json(describe_partitions(&view, &reports, replicas, cluster)))
 }
 
-/// Found the cluster.
+/// Bootstrap the cluster.
 #[utoipa::path(
     post,
     path = INIT_PATH,
     request_body = InitRequest,
-    responses((status = 200, description = "It is founded", body = InitAnswer))
+    responses((status = 200, description = "The cluster is bootstrapped", body = InitAnswer))
 )]
 pub async fn init(
     State(app): State<Arc<App>>,
@@ -148,19 +148,19 @@ pub async fn init(
     match founded.start {
         FoundingStart::Fresh | FoundingStart::Resumed => Ok(Json(describe::founded(&founded))),
         FoundingStart::Complete => {
-            let detail = format!("cluster {} was founded before", founded.cluster);
+            let detail = format!("cluster {} is already initialized", founded.cluster);
             let problem = Problem::new(ProblemCode::AlreadyInitialised, detail);
             Err(problem.with_hint("kvctl status").into())
         }
     }
 }
 
-/// Move the leadership of a partition.
+/// Transfer the leadership of a partition.
 #[utoipa::path(
     post,
     path = TRANSFER_PATH,
     request_body = TransferRequest,
-    responses((status = 200, description = "The node leads", body = TransferAnswer))
+    responses((status = 200, description = "The node is now the leader", body = TransferAnswer))
 )]
 pub async fn transfer(
     State(app): State<Arc<App>>,
@@ -176,7 +176,7 @@ pub async fn transfer(
 fn founding_options(request: &InitRequest) -> Result<FoundingOptions, Refusal> {
     let malformed = |detail: String| refuse(ProblemCode::MalformedRequest, detail);
     if request.founders.is_empty() || request.founders.len() > FOUNDERS_MAX {
-        return Err(malformed(format!("`founders` names 1 to {FOUNDERS_MAX} peer addresses")));
+        return Err(malformed(format!("`founders` must list 1 to {FOUNDERS_MAX} peer addresses")));
     }
     let partition_bits = PartitionBits::from_count(request.partitions)
         .map_err(|error| malformed(format!("`partitions`: {error}")))?;

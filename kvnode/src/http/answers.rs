@@ -45,6 +45,6 @@ fn held(bytes: Bytes, share: Share) -> Bytes {
 
 /// The refusal of a request for which there is no memory.
 pub fn too_many() -> Refusal {
-    let detail = "too many bytes of values wait for their clients to take them";
+    let detail = "the response buffer is full (response_buffer_bytes): retry later";
     refuse(ProblemCode::Overloaded, detail)
 }

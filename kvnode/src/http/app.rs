@@ -359,7 +359,7 @@ impl Face {
 /// Takes a share of the memory for requests where one client may have hundreds under way: over HTTP/2.
 fn memory_for_headers(app: &App, head: &Parts) -> Result<Option<Share>, Refusal> {
     if head.headers.len() > HEADERS_MAX {
-        let detail = format!("a request has at most {HEADERS_MAX} headers");
+        let detail = format!("too many headers: the limit is {HEADERS_MAX}");
         return Err(refuse(ProblemCode::HeadersTooLarge, detail));
     }
     if head.version != Version::HTTP_2 {

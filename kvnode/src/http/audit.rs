@@ -102,11 +102,11 @@ impl AuditLog {
                 if self.failures.failed((), &error.to_string()) {
                     let file = self.file.display();
                     tracing::error!(
-                        "calls of operators are refused: cannot write to {file}: {error}"
+                        "rejecting admin requests: cannot write to the audit log {file}: {error}"
                     );
                 }
                 let detail =
-                    "calls of operators are put on record before they are executed, and that fails";
+                    "the admin request was rejected because the node cannot write to its audit log";
                 Err(refuse(ProblemCode::NotAudited, detail))
             }
         }

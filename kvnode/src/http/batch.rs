@@ -55,7 +55,8 @@ impl FromRequest<Arc<App>> for Batch {
             return Err(refuse(ProblemCode::UnsupportedMediaType, detail));
         }
         if headers.contains_key(IF_MATCH) || headers.contains_key(IF_NONE_MATCH) {
-            let detail = "conditions belong to the operations: `if_match`, `if_none_match`";
+            let detail = "a batch does not accept conditional headers: set `if_match` or \
+                `if_none_match` on each operation";
             return Err(refuse(ProblemCode::MalformedCondition, detail));
         }
         let once = once_of(app, headers)?;
@@ -64,11 +65,11 @@ impl FromRequest<Arc<App>> for Batch {
     }
 }
 
-/// Execute many operations at once.
+/// Execute a batch of operations.
 ///
-/// Those on one key are executed in their order. Every operation has a result of its own, unless `atomic` is set:
-/// then all keys must share one tag, and all operations take effect together or none does. With an
-/// `Idempotency-Key` each operation is recognised by its place.
+/// Operations on the same key run in order. Each operation has its own result. If `atomic` is set, all keys must share
+/// a tag, and either all operations are applied or none. With an `Idempotency-Key`, each operation is identified by its
+/// index in the batch.
 #[utoipa::path(
     post,
     path = BATCH_PATH,
@@ -142,7 +143,7 @@ fn parse(app: &App, op: BatchOp, once: Option<Once>) -> Result<Write, String> {
     }
     let key = bytes_of(key, key_b64, "key")?.ok_or("`key` or `key_b64` is missing")?;
     if !(1..=Limits::KEY_BYTES_MAX).contains(&key.len()) {
-        return Err(format!("a key has 1 to {} bytes", Limits::KEY_BYTES_MAX));
+        return Err(format!("a key must be 1 to {} bytes long", Limits::KEY_BYTES_MAX));
     }
     let condition = condition_of(op.if_match, op.if_none_match.as_deref())?;
     let is_default = |text: &String| text.is_empty() || text == CONTENT_TYPE_DEFAULT;
@@ -152,7 +153,7 @@ fn parse(app: &App, op: BatchOp, once: Option<Once>) -> Result<Write, String> {
         text.trim() == text && header.is_ok_and(|header| header.to_str().is_ok())
     };
     if !content_type.as_ref().is_none_or(is_sendable) {
-        return Err("`content_type` is no media type".to_owned());
+        return Err("`content_type` is not a valid media type".to_owned());
     }
     let ttl = ttl.map(|ttl| match ttl {
         TtlField::Seconds(seconds) => seconds.to_string(),
@@ -175,7 +176,7 @@ fn parse(app: &App, op: BatchOp, once: Option<Once>) -> Result<Write, String> {
             value_bytes_max: u32::try_from(app.limits().value_bytes_max).unwrap_or(u32::MAX),
         },
         OpKind::Incr => Action::Increment { by: by.unwrap_or(1), lifetime: lifetime(TtlWord::No)? },
-        OpKind::Touch if ttl.is_none() => return Err("`touch` needs `ttl`".to_owned()),
+        OpKind::Touch if ttl.is_none() => return Err("`touch` requires `ttl`".to_owned()),
         OpKind::Touch => Action::Touch { lifetime: lifetime(TtlWord::None)? },
     };
     Ok(Write { key, action, condition, once })
@@ -188,15 +189,15 @@ fn condition_of(
     let version = match (if_match, if_none_match) {
         (None, None) => return Ok(Condition::Always),
         (None, Some("*")) => return Ok(Condition::Absent),
-        (None, Some(_)) => return Err("`if_none_match` is `*` or nothing".to_owned()),
+        (None, Some(_)) => return Err("`if_none_match` must be `*` or omitted".to_owned()),
         (Some(_), Some(_)) => {
-            return Err("`if_match` and `if_none_match` exclude each other".to_owned());
+            return Err("`if_match` and `if_none_match` are mutually exclusive".to_owned());
         }
         (Some(VersionField::Number(version)), None) => Some(version),
         (Some(VersionField::Text(text)), None) if text == "*" => return Ok(Condition::Present),
         (Some(VersionField::Text(text)), None) => kvapi::headers::parse_etag(&text),
     };
-    let version = version.ok_or("`if_match` is a number, an ETag with its quotes, or `*`")?;
+    let version = version.ok_or("`if_match` must be a version number, a quoted ETag, or `*`")?;
     Ok(Condition::Version(Version(version)))
 }
 
@@ -431,13 +432,14 @@ async fn together(
     let is_once = first.once.is_some();
     if let Some(place) = writes.iter().position(|write| !share_tag(&first.key, &write.key)) {
         let detail = format!(
-            "the keys of operations 0 and {place} do not share one tag: put the same `{{tag}}` into all"
+            "the keys of operations 0 and {place} do not share a tag: use the same `{{tag}}` in \
+             all keys"
         );
         return Err(refuse(ProblemCode::KeysApart, detail));
     }
     let bytes: usize = writes.iter().map(Write::size).sum();
     if bytes > ATOMIC_BYTES_MAX {
-        let detail = format!("an atomic batch has at most {ATOMIC_BYTES_MAX} bytes, not {bytes}");
+        let detail = format!("the atomic batch is {bytes} bytes; the limit is {ATOMIC_BYTES_MAX}");
         return Err(refuse(ProblemCode::ValueTooLarge, detail));
     }
     let written = |write: &Write| (write.action != Action::Read).then(|| write.key.clone());
@@ -465,7 +467,8 @@ async fn together(
                 // The version that it met went with the rest of the batch.
                 problem.etag = None;
                 if problem.code == ProblemCode::PreconditionFailed {
-                    "an operation before it writes the key".clone_into(&mut problem.detail);
+                    "an earlier operation in the batch writes the key"
+                        .clone_into(&mut problem.detail);
                 }
             }
             let detail = format!("operation {place}: {}", problem.detail);
@@ -503,7 +506,7 @@ fn told(result: WriteResult, replayed: bool) -> OpResult {
 
 fn found(record: Option<Record>) -> OpResult {
     let Some(Record { version, expires_at_ms, content_type, value }) = record else {
-        return failure(Problem::new(ProblemCode::NotFound, "no value is stored under the key"));
+        return failure(Problem::new(ProblemCode::NotFound, "key not found"));
     };
     let (value, value_b64) = text_or_base64(&value);
     OpResult {
@@ -532,11 +535,14 @@ fn left_out(earlier: ProblemCode) -> OpResult {
         code => code,
     };
     let detail =
-        "not executed, since an earlier operation on this key has not taken effect for certain";
+        "not executed, because an earlier operation on this key failed or has an unknown outcome";
     failure(Problem::new(code, detail))
 }
 
 fn nonsense(outcome: &impl std::fmt::Debug) -> Problem {
-    tracing::error!(?outcome, "a batch came back with the outcome of another kind of command");
-    Problem::new(ProblemCode::Internal, "the batch came back with an outcome that makes no sense")
+    tracing::error!(
+        ?outcome,
+        "internal error: a batch returned the result of another command type"
+    );
+    Problem::new(ProblemCode::Internal, "internal error: the batch returned an unexpected result")
 }

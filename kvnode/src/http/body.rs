@@ -28,19 +28,19 @@ const BYTES_PER_SECOND_MIN: u64 = 1 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum BodyError {
     /// It is longer than allowed; found out by its declared length or while reading.
-    #[error("the body is longer than {bytes_max} bytes")]
+    #[error("the request body exceeds the limit of {bytes_max} bytes")]
     TooLarge {
         /// The most allowed.
         bytes_max: usize,
     },
     /// The bodies of all requests together take too much memory.
-    #[error("too many bytes of request bodies are in memory")]
+    #[error("the request buffer is full (request_buffer_bytes): retry later")]
     Overloaded,
     /// It did not arrive in time.
-    #[error("the body did not arrive in time")]
+    #[error("timed out reading the request body")]
     TooSlow,
     /// The connection ended before the body did, or its framing is wrong.
-    #[error("the body ended early or is wrongly framed")]
+    #[error("the request body is truncated or malformed")]
     Broken,
 }
 

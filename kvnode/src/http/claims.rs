@@ -13,7 +13,8 @@ use crate::router::{Consistency, RequestOptions};
 /// Refuses a write whose claim does not hold. To be called once its body is there, with the deadline of the write.
 pub async fn require(app: &App, headers: &HeaderMap, deadline: Instant) -> Result<(), Refusal> {
     let Some(header) = headers.get(KV_CLAIM) else { return Ok(()) };
-    let malformed = || refuse(ProblemCode::MalformedRequest, "`KV-Claim` is not `KEY RUN`");
+    let malformed =
+        || refuse(ProblemCode::MalformedRequest, "invalid `KV-Claim` header: expected `KEY RUN`");
     let claim = Claim::parse(header).ok_or_else(malformed)?;
     let options = RequestOptions { direct: false, deadline };
     let read = app.service().read(claim.key.into(), Consistency::Linearizable, options).await;
@@ -22,7 +23,7 @@ pub async fn require(app: &App, headers: &HeaderMap, deadline: Instant) -> Resul
         Some(record) if claim.holds(&record.value) => Ok(()),
         Some(_) | None => Err(refuse(
             ProblemCode::PreconditionFailed,
-            "another `kvctl` has taken the cluster over",
+            "another `kvctl` process has taken over the cluster",
         )),
     }
 }

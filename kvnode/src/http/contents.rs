@@ -33,15 +33,15 @@ const BYTES_PER_SECOND: u64 = 64 << 20;
 /// With less, the longest records would take minutes.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
-/// Read a whole partition from this node's replica, as it is at one applied index.
+/// Read a consistent snapshot of a partition from this node's replica.
 ///
-/// The first line is a `PartitionHead`. Records follow as ringkv's backups encode them, and then their number and digest.
-/// Needs the right to read all keys.
+/// The first line is a `PartitionHead`. The records follow in the backup format, then their count and digest. Requires
+/// read access to all keys.
 #[utoipa::path(
     get,
     path = CONTENTS_PATH,
     params(ContentsParams),
-    responses((status = 200, description = "The partition", content_type = CONTENT_TYPE_DEFAULT, body = Binary))
+    responses((status = 200, description = "The contents of the partition", content_type = CONTENT_TYPE_DEFAULT, body = Binary))
 )]
 pub async fn contents(
     State(app): State<Arc<App>>,
@@ -52,7 +52,7 @@ pub async fn contents(
     let view = app.service().view().ok_or_else(not_initialised)?;
     let partition = params.partition;
     if partition.as_usize() >= view.ring.partition_bits().partitions().count() {
-        let detail = format!("there is no partition {partition}");
+        let detail = format!("partition {partition} does not exist");
         return Err(refuse(ProblemCode::NoSuchPartition, detail));
     }
     let wanted = ContentsWanted {
@@ -90,15 +90,16 @@ pub async fn contents(
     Ok(([(CONTENT_TYPE, kind)], Body::from_stream(pieces)).into_response())
 }
 
-/// Store records of a backup, encoded as `GET` has them, under new versions. Without any, only the versions are raised.
+/// Restore records from a backup.
 ///
-/// It may be repeated.
+/// The body has the record format that `GET` returns. The records get new versions. A request without records only
+/// raises the version counters. The request is safe to retry.
 #[utoipa::path(
     put,
     path = CONTENTS_PATH,
     params(RestoreParams),
     request_body(content = Binary, content_type = CONTENT_TYPE_DEFAULT),
-    responses((status = 204, description = "They are stored"))
+    responses((status = 204, description = "The records are stored"))
 )]
 pub async fn restore(
     State(app): State<Arc<App>>,
@@ -108,14 +109,17 @@ pub async fn restore(
 ) -> Result<StatusCode, Refusal> {
     require_level(&app, Level::FIFTH, "restoring a backup")?;
     if Version(above) > Version::RAISED_MAX {
-        let detail = format!("`above` is at most {}", Version::RAISED_MAX);
+        let detail = format!("`above` must be at most {}", Version::RAISED_MAX);
         return Err(refuse(ProblemCode::MalformedRequest, detail));
     }
     let (head, mut body) = request.into_parts();
     let quota = &app.quotas_of(&head.extensions).bodies;
     let whole = read(&mut body, RESTORE_BYTES_MAX, quota, app.limits()).await.map_err(of_body)?;
     let records = records_of(whole.bytes.clone()).ok_or_else(|| {
-        refuse(ProblemCode::MalformedRequest, "the body is not what `GET` answers, with its end")
+        refuse(
+            ProblemCode::MalformedRequest,
+            "invalid body: expected backup records and their trailer, as `GET` returns them",
+        )
     })?;
     super::claims::require(&app, &head.headers, deadline).await?;
     let restored = app.service().restore(Version(above), records, deadline).await;

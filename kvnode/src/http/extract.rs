@@ -46,8 +46,8 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Params<T> {
 /// Reads the query of a request.
 pub fn parameters<T: DeserializeOwned>(uri: &Uri) -> Result<T, Refusal> {
     if !uri.query().is_none_or(is_encoded_text) {
-        let detail = "the parameters are not percent-encoded UTF-8 text; other bytes are given in base64, where a call \
-                      takes them";
+        let detail = "query parameters must be percent-encoded UTF-8; use the `_b64` parameters \
+            for binary data";
         return Err(refuse(ProblemCode::MalformedRequest, detail));
     }
     match Query::try_from_uri(uri) {
@@ -55,7 +55,7 @@ pub fn parameters<T: DeserializeOwned>(uri: &Uri) -> Result<T, Refusal> {
         Err(rejection) => {
             let text = rejection.body_text();
             let reason = text.strip_prefix("Failed to deserialize query string: ").unwrap_or(&text);
-            let detail = format!("the parameters cannot be understood: {reason}");
+            let detail = format!("invalid query parameters: {reason}");
             Err(refuse(ProblemCode::MalformedRequest, detail))
         }
     }
@@ -65,7 +65,9 @@ pub fn parameters<T: DeserializeOwned>(uri: &Uri) -> Result<T, Refusal> {
 pub fn duration<'de, D: Deserializer<'de>>(text: D) -> Result<Option<Duration>, D::Error> {
     let text = String::deserialize(text)?;
     let parsed = parse_duration(&text);
-    parsed.map(Some).ok_or_else(|| D::Error::custom(format!("{text:?} is no time such as `30s`")))
+    parsed.map(Some).ok_or_else(|| {
+        D::Error::custom(format!("invalid duration {text:?}: expected a value such as `30s`"))
+    })
 }
 
 /// When a request that is complete now must be answered: within the time that its sender waits, and the time
@@ -77,7 +79,7 @@ impl Deadline {
     /// The deadline of a request with these headers.
     pub fn of(headers: &HeaderMap, limits: &HttpLimits) -> Result<Self, Refusal> {
         let patience = kvapi::headers::timeout(headers).map_err(|_| {
-            let detail = format!("`{KV_TIMEOUT_MS}` is a positive number of milliseconds");
+            let detail = format!("`{KV_TIMEOUT_MS}` must be a positive number of milliseconds");
             refuse(ProblemCode::MalformedRequest, detail)
         })?;
         // The answer has to reach its client before that gives up.
@@ -144,7 +146,7 @@ pub async fn json<T: DeserializeOwned>(
     }
     serde_json::from_slice(&whole.bytes).map_err(|error| {
         let place = if error.is_data() { place_of_error::<T>(&whole.bytes) } else { String::new() };
-        let detail = format!("the body is not what this call takes: {place}{error}");
+        let detail = format!("invalid request body: {place}{error}");
         refuse(ProblemCode::MalformedRequest, detail)
     })
 }

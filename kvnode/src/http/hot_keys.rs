@@ -25,7 +25,7 @@ const LIMIT_MAX: usize = 100;
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct HotKeysParams {
-    /// How many keys of each kind; more than 100 count as 100.
+    /// Number of keys of each kind. Values above 100 are treated as 100.
     #[serde(default = "ten")]
     #[param(value_type = u64)]
     limit: usize,
@@ -35,12 +35,12 @@ fn ten() -> usize {
     10
 }
 
-/// Get the keys that are read and written most.
+/// Get the most frequently read and written keys.
 #[utoipa::path(
     get,
     path = HOT_KEYS_PATH,
     params(HotKeysParams),
-    responses((status = 200, description = "The hottest keys of about the last minute", body = HotKeys))
+    responses((status = 200, description = "The hottest keys of roughly the last minute", body = HotKeys))
 )]
 pub async fn hot_keys(
     State(app): State<Arc<App>>,

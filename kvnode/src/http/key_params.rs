@@ -20,7 +20,7 @@ use crate::router::RequestOptions;
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ReadParams {
-    /// `linearizable`, which is the default, or `stale`.
+    /// `linearizable` (default) or `stale`.
     #[param(inline)]
     pub consistency: Option<Consistency>,
 }
@@ -30,7 +30,7 @@ pub struct ReadParams {
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "the headers are read one by one")]
 pub struct KeyHeaders {
-    /// `direct`: answer 421 instead of forwarding.
+    /// `direct`: return 421 instead of forwarding the request.
     #[param(rename = "KV-Route", pattern = "^direct$")]
     route: Option<String>,
 }
@@ -40,12 +40,12 @@ pub struct KeyHeaders {
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "the headers are read one by one")]
 pub struct TimeoutHeader {
-    /// How long the client waits for the answer; the node answers 503 or 504 before that.
+    /// Client timeout in milliseconds. The node returns 503 or 504 before it expires.
     #[param(rename = "KV-Timeout-Ms", minimum = 1)]
     timeout: Option<u64>,
 }
 
-/// Any bytes.
+/// Arbitrary bytes.
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]
 #[expect(dead_code, reason = "it stands in the description of the API alone")]
@@ -56,13 +56,13 @@ pub struct Binary(Vec<u8>);
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct WriteParams {
-    /// Seconds after which the key is absent again, or when, as `@` and unix milliseconds, or `keep`: when it would have
-    /// been anyway.
+    /// Time to live in seconds, an expiry time as `@` followed by Unix milliseconds, or `keep` to keep the current
+    /// expiry.
     #[param(value_type = Option<TimeToLive>, inline)]
     pub ttl: Option<String>,
 }
 
-/// What a `POST` does.
+/// The operation of a `POST` request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ChangeOp {
@@ -79,9 +79,10 @@ pub struct ChangeParams {
     /// `incr`, `append` or `touch`.
     #[param(inline)]
     pub op: ChangeOp,
-    /// For `incr`: what to add, 1 by default.
+    /// For `incr`: the amount to add (default: 1).
     pub by: Option<i64>,
-    /// For `incr` and `touch`: seconds, or `@` and unix milliseconds; for `touch` also `none`.
+    /// For `incr` and `touch`: time to live in seconds, or an expiry time as `@` followed by Unix milliseconds. For
+    /// `touch`, `none` removes the expiry.
     #[param(value_type = Option<TimeToLive>, inline)]
     pub ttl: Option<String>,
 }
@@ -91,10 +92,10 @@ pub struct ChangeParams {
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "the headers are read one by one")]
 pub struct WriteHeaders {
-    /// Names the write: sent again with the same name, it has no further effect and gets the same answer.
+    /// Makes the write idempotent: a retry with the same key is not applied again and returns the original response.
     #[param(rename = "Idempotency-Key", pattern = "^[!-~]+$", min_length = 1, max_length = 64)]
     idempotency_key: Option<String>,
-    /// Seconds for which the name is remembered, 600 by default.
+    /// How long the idempotency key is retained, in seconds (default: 600).
     #[param(rename = "KV-Idempotency-Window", minimum = 1, maximum = 86400)]
     window: Option<u64>,
 }
@@ -127,7 +128,7 @@ fn route_of(app: &App, headers: &HeaderMap) -> Result<RouteMode, Refusal> {
         }
     }
     RouteMode::from_headers(headers).map_err(|_| {
-        let detail = format!("`{KV_ROUTE}` knows only the value `direct`");
+        let detail = format!("`{KV_ROUTE}` must be `direct`");
         refuse(ProblemCode::MalformedRequest, detail)
     })
 }
@@ -137,7 +138,7 @@ pub fn refuse_encoded_values(headers: &HeaderMap) -> Result<(), Refusal> {
     for name in [CONTENT_ENCODING, CONTENT_RANGE] {
         if headers.contains_key(&name) {
             let detail = format!(
-                "a value is stored as the bytes that are sent, without `{name}`: leave it out"
+                "`{name}` is not supported, because values are stored exactly as sent: omit the header"
             );
             return Err(refuse(ProblemCode::UnsupportedMediaType, detail));
         }
@@ -157,7 +158,7 @@ pub fn content_type_of(headers: &HeaderMap) -> Result<Option<String>, Refusal> {
     let text = value.to_str().map_err(|_| bad_header(&CONTENT_TYPE))?;
     if text.len() > Limits::CONTENT_TYPE_BYTES_MAX {
         let max = Limits::CONTENT_TYPE_BYTES_MAX;
-        let detail = format!("`{CONTENT_TYPE}` has more than {max} bytes");
+        let detail = format!("`{CONTENT_TYPE}` exceeds the limit of {max} bytes");
         return Err(refuse(ProblemCode::MalformedRequest, detail));
     }
     let is_default = text.is_empty() || text == CONTENT_TYPE_DEFAULT;
@@ -165,5 +166,5 @@ pub fn content_type_of(headers: &HeaderMap) -> Result<Option<String>, Refusal> {
 }
 
 fn bad_header(name: &HeaderName) -> Refusal {
-    refuse(ProblemCode::MalformedRequest, format!("the header `{name}` cannot be understood"))
+    refuse(ProblemCode::MalformedRequest, format!("invalid `{name}` header"))
 }

@@ -87,21 +87,21 @@ pub async fn answer(
 
 /// Read a key.
 ///
-/// `HEAD` answers the same without the value.
+/// `HEAD` returns the same headers without the value.
 #[utoipa::path(
     method(get, head),
     path = "/v1/kv/{key}",
     params(
         ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
         ReadParams,
-        ("If-None-Match" = Option<String>, Header, description = "Answer 304 if the version is this one (`\"V\"`)",
+        ("If-None-Match" = Option<String>, Header, description = "Return 304 if the key has this version (`\"V\"`)",
             pattern = r#"^(\*|(W/)?"[ -+\--~]*")( *, *(\*|(W/)?"[ -+\--~]*"))*$"#),
         KeyHeaders,
         TimeoutHeader,
     ),
     responses(
-        (status = 200, description = "The value, with the type that was stored", body = Binary, content_type = "*/*"),
-        (status = 304, description = "The version is known"),
+        (status = 200, description = "The value, with its stored content type", body = Binary, content_type = "*/*"),
+        (status = 304, description = "The version matches `If-None-Match`"),
     )
 )]
 async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal> {
@@ -116,7 +116,7 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal> {
     let (record, origin) = taken(served);
     let mut answer = match record {
         None => {
-            let problem = Problem::new(ProblemCode::NotFound, "no value is stored under the key");
+            let problem = Problem::new(ProblemCode::NotFound, "key not found");
             Refusal::from(problem.with_partition(origin.partition).with_epoch(origin.epoch))
                 .into_response()
         }
@@ -143,14 +143,14 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal> {
     params(
         ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
         WriteParams,
-        ("If-Match" = inline(Option<VersionTag>), Header, description = "Only if the key has this version (`\"V\"`), or any (`*`)"),
-        ("If-None-Match" = Option<String>, Header, description = "`*`: only if the key is absent", pattern = r"^\*$"),
+        ("If-Match" = inline(Option<VersionTag>), Header, description = "Apply only if the key has this version (`\"V\"`), or exists (`*`)"),
+        ("If-None-Match" = Option<String>, Header, description = "`*`: apply only if the key does not exist", pattern = r"^\*$"),
         WriteHeaders,
         KeyHeaders,
         TimeoutHeader,
     ),
     request_body(content = Option<Binary>, content_type = "application/octet-stream"),
-    responses((status = 204, description = "It is stored; the `ETag` names its version"))
+    responses((status = 204, description = "The value is stored; `ETag` contains its version"))
 )]
 async fn put(
     app: &App,
@@ -189,18 +189,18 @@ async fn put(
     answer
 }
 
-/// Remove a key; it may be absent.
+/// Delete a key. Succeeds even if the key does not exist.
 #[utoipa::path(
     delete,
     path = "/v1/kv/{key}",
     params(
         ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
-        ("If-Match" = inline(Option<VersionTag>), Header, description = "Only if the key has this version (`\"V\"`), or any (`*`)"),
+        ("If-Match" = inline(Option<VersionTag>), Header, description = "Apply only if the key has this version (`\"V\"`), or exists (`*`)"),
         WriteHeaders,
         KeyHeaders,
         TimeoutHeader,
     ),
-    responses((status = 204, description = "It is absent now"))
+    responses((status = 204, description = "The key was deleted or did not exist"))
 )]
 async fn delete(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal> {
     parameters::<NoParams>(&head.uri)?;
@@ -214,27 +214,26 @@ async fn delete(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal
     write(app, head, command).await
 }
 
-/// Count, append, or change how long a value is kept.
+/// Increment a counter, append to a value, or change a key's TTL.
 ///
-/// `incr` adds to the number that is stored as text, and answers with it; an absent key counts as 0, and `ttl`
-/// holds only where the call creates the key. `append` adds the body to the end of the value. `touch` changes the
-/// time to live and nothing else.
+/// `incr` adds to a decimal integer and returns the result. A missing key counts as 0, and `ttl` applies only if the
+/// key does not exist yet. `append` appends the request body to the value. `touch` changes only the TTL.
 #[utoipa::path(
     post,
     path = "/v1/kv/{key}",
     params(
         ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
         ChangeParams,
-        ("If-Match" = inline(Option<VersionTag>), Header, description = "Only if the key has this version (`\"V\"`), or any (`*`)"),
-        ("If-None-Match" = Option<String>, Header, description = "`*`: only if the key is absent", pattern = r"^\*$"),
+        ("If-Match" = inline(Option<VersionTag>), Header, description = "Apply only if the key has this version (`\"V\"`), or exists (`*`)"),
+        ("If-None-Match" = Option<String>, Header, description = "`*`: apply only if the key does not exist", pattern = r"^\*$"),
         WriteHeaders,
         KeyHeaders,
         TimeoutHeader,
     ),
-    request_body(description = "What `append` adds; empty otherwise", content = Option<Binary>, content_type = "application/octet-stream"),
+    request_body(description = "The bytes to append; empty for other operations", content = Option<Binary>, content_type = "application/octet-stream"),
     responses(
-        (status = 200, description = "`incr`: the new number", body = String, content_type = "text/plain"),
-        (status = 204, description = "It is done; the `ETag` names the version"),
+        (status = 200, description = "For `incr`: the new value", body = String, content_type = "text/plain"),
+        (status = 204, description = "The operation was applied; `ETag` contains the version"),
     )
 )]
 async fn change(
@@ -269,7 +268,7 @@ async fn change(
         ChangeOp::Touch => match ttl {
             Some(ttl) => Action::Touch { lifetime: lifetime(Some(&ttl), TtlWord::None)? },
             None => {
-                let detail = "`touch` needs the parameter `ttl`";
+                let detail = "`touch` requires the `ttl` parameter";
                 return Err(refuse(ProblemCode::MalformedRequest, detail));
             }
         },
@@ -284,7 +283,7 @@ async fn change(
             Action::Append { value: whole.bytes, content_type, value_bytes_max }
         }
         _ if !whole.bytes.is_empty() => {
-            let detail = "this `op` takes no body";
+            let detail = "this `op` does not accept a request body";
             return Err(refuse(ProblemCode::MalformedRequest, detail));
         }
         other => other,
@@ -402,8 +401,11 @@ fn empty(status: StatusCode) -> Response {
 }
 
 fn nonsense(outcome: &WriteOutcome) -> Refusal {
-    tracing::error!(?outcome, "a write came back with the outcome of another kind of command");
-    refuse(ProblemCode::Internal, "the write came back with an outcome that makes no sense")
+    tracing::error!(
+        ?outcome,
+        "internal error: a write returned the result of another command type"
+    );
+    refuse(ProblemCode::Internal, "internal error: the write returned an unexpected result")
 }
 
 fn failed(app: &App, error: RequestError) -> Refusal {

@@ -35,23 +35,23 @@ impl App {
     }
 }
 
-/// Get what is staged, and what it leads to, or the rule that forbids it.
+/// Get the staged changes and the resulting plan, or the rule that they violate.
 #[utoipa::path(
     get,
     path = PLAN_PATH,
-    responses((status = 200, description = "The draft", body = DraftAnswer))
+    responses((status = 200, description = "The staged changes and the resulting plan", body = DraftAnswer))
 )]
 pub async fn draft(State(app): State<Arc<App>>, _: Params<NoParams>) -> Reply<DraftAnswer> {
     let draft = orders::draft(app.service()).await.map_err(|error| app.refused(error))?;
     Ok(Json(preview::draft(&draft)))
 }
 
-/// Stage changes, checked together with what is staged already.
+/// Stage changes. They are validated together with the changes that are already staged.
 #[utoipa::path(
     post,
     path = PLAN_STAGE_PATH,
     request_body = StageRequest,
-    responses((status = 200, description = "The draft", body = DraftAnswer))
+    responses((status = 200, description = "The staged changes and the resulting plan", body = DraftAnswer))
 )]
 pub async fn stage(
     State(app): State<Arc<App>>,
@@ -60,19 +60,19 @@ pub async fn stage(
     Json(request): Json<StageRequest>,
 ) -> Reply<DraftAnswer> {
     if request.changes.is_empty() {
-        return Err(refuse(ProblemCode::MalformedRequest, "`changes` names no change"));
+        return Err(refuse(ProblemCode::MalformedRequest, "`changes` must not be empty"));
     }
     let staged = orders::stage(app.service(), &request.changes, deadline).await;
     staged.map_err(|error| app.refused(error))?;
     draft(State(app), none).await
 }
 
-/// Forget what is staged.
+/// Clear the staged changes.
 #[utoipa::path(
     post,
     path = PLAN_CLEAR_PATH,
     request_body = ClearRequest,
-    responses((status = 200, description = "Nothing is staged", body = Done))
+    responses((status = 200, description = "The staged changes are cleared", body = Done))
 )]
 pub async fn clear(
     State(app): State<Arc<App>>,
@@ -84,12 +84,12 @@ pub async fn clear(
     Ok(Json(Done {}))
 }
 
-/// Carry out what is staged, if it is what was reviewed: a compare-and-set on epoch and digest.
+/// Apply the staged changes if the epoch and digest still match the reviewed plan.
 #[utoipa::path(
     post,
     path = PLAN_APPLY_PATH,
     request_body = ApplyRequest,
-    responses((status = 200, description = "It is under way", body = PlanAnswer))
+    responses((status = 200, description = "The plan has started", body = PlanAnswer))
 )]
 pub async fn apply(
     State(app): State<Arc<App>>,
@@ -101,12 +101,12 @@ pub async fn apply(
     Ok(Json(PlanAnswer { plan: plan.map_err(|error| app.refused(error))?.get() }))
 }
 
-/// Remove a node outside the ring, at once and for good.
+/// Remove a node that is not in the ring, immediately and permanently.
 #[utoipa::path(
     post,
     path = REMOVE_NODE_PATH,
     request_body = RemoveNodeRequest,
-    responses((status = 200, description = "It is removed", body = Done))
+    responses((status = 200, description = "The node is removed", body = Done))
 )]
 pub async fn remove_node(
     State(app): State<Arc<App>>,
@@ -119,7 +119,7 @@ pub async fn remove_node(
     Ok(Json(Done {}))
 }
 
-/// Get the plans on record with their moves, the newest first.
+/// List the plans and their moves, newest first.
 #[utoipa::path(
     get,
     path = MIGRATIONS_PATH,
@@ -136,18 +136,18 @@ pub async fn migrations(State(app): State<Arc<App>>, _: Params<NoParams>) -> Rep
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct WhyParams {
-    /// The plan; the last one, or all of a partition.
+    /// Plan ID. Defaults to the latest plan, or to all plans if `partition` is set.
     plan: Option<u64>,
     /// Only the moves of this partition.
     partition: Option<u32>,
 }
 
-/// Get what a plan, or a partition's moves, wait for, and the command that helps.
+/// Explain what a plan or a partition's moves are waiting for, and suggest a command.
 #[utoipa::path(
     get,
     path = WHY_PATH,
     params(WhyParams),
-    responses((status = 200, description = "The reasons", body = WhyAnswer))
+    responses((status = 200, description = "What the plan or its moves are waiting for", body = WhyAnswer))
 )]
 pub async fn why(
     State(app): State<Arc<App>>,
@@ -166,18 +166,18 @@ pub async fn why(
         return Ok(Json(describe::why_plan(&view, plan, &reports)));
     };
     if partition >= view.state.ring.partition_bits().count() {
-        let detail = format!("there is no partition {partition}");
+        let detail = format!("partition {partition} does not exist");
         return Err(refuse(ProblemCode::NoSuchPartition, detail));
     }
     Ok(Json(describe::why_partition(&view, PartitionId::new(partition), plan, &reports)))
 }
 
-/// Pause, resume, cancel or roll back a plan, or end its grace.
+/// Pause, resume, cancel or roll back a plan, or end its grace period.
 #[utoipa::path(
     post,
     path = ORDER_PATH,
     request_body = PlanActionRequest,
-    responses((status = 200, description = "It is ordered", body = PlanAnswer))
+    responses((status = 200, description = "The command was accepted", body = PlanAnswer))
 )]
 pub async fn act(
     State(app): State<Arc<App>>,
@@ -189,7 +189,7 @@ pub async fn act(
     Ok(Json(PlanAnswer { plan: plan.map_err(|error| app.refused(error))?.get() }))
 }
 
-/// Get the settings of the cluster.
+/// Get the cluster settings.
 #[utoipa::path(
     get,
     path = SETTINGS_PATH,
@@ -200,7 +200,7 @@ pub async fn settings(State(app): State<Arc<App>>, _: Params<NoParams>) -> Reply
     Ok(Json(describe::settings(&view.state.settings)))
 }
 
-/// Change settings of the cluster; what is left out stays.
+/// Update the cluster settings. Omitted settings are unchanged.
 #[utoipa::path(
     post,
     path = SETTINGS_PATH,
@@ -214,11 +214,12 @@ pub async fn configure(
     Json(request): Json<SettingsRequest>,
 ) -> Reply<ClusterSettings> {
     if request.moves_per_node == Some(0) {
-        let detail = "`moves_per_node` is at least 1; `copy_bytes_per_second` 0 pauses copies";
+        let detail = "`moves_per_node` must be at least 1; to pause transfers, set \
+            `copy_bytes_per_second` to 0";
         return Err(refuse(ProblemCode::MalformedRequest, detail));
     }
     if request.grace_ms.is_some_and(|grace_ms| grace_ms > GRACE_MS_MAX) {
-        return Err(refuse(ProblemCode::MalformedRequest, "`grace_ms` is at most a hundred years"));
+        return Err(refuse(ProblemCode::MalformedRequest, "`grace_ms` must be at most 100 years"));
     }
     let SettingsRequest {
         copy_bytes_per_second,
@@ -229,14 +230,14 @@ pub async fn configure(
         scrub_every_ms,
     } = request;
     if repair_after_ms.is_some_and(|after| (1..1000).contains(&after) || after > GRACE_MS_MAX) {
-        let detail = "`repair_after_ms` is 0, or from a second to a hundred years";
+        let detail = "`repair_after_ms` must be 0, or between 1 second and 100 years";
         return Err(refuse(ProblemCode::MalformedRequest, detail));
     }
     if group0_voters.is_some_and(|voters| !matches!(voters, 3 | 5)) {
-        return Err(refuse(ProblemCode::MalformedRequest, "`membership_voters` is 3 or 5"));
+        return Err(refuse(ProblemCode::MalformedRequest, "`membership_voters` must be 3 or 5"));
     }
     if scrub_every_ms.is_some_and(|every| (1..60_000).contains(&every) || every > GRACE_MS_MAX) {
-        let detail = "`scrub_every_ms` is 0, or from a minute to a hundred years";
+        let detail = "`scrub_every_ms` must be 0, or between 1 minute and 100 years";
         return Err(refuse(ProblemCode::MalformedRequest, detail));
     }
     let change = SettingsChange {

@@ -22,14 +22,14 @@ use crate::metrics::gauge;
 const PROMETHEUS: HeaderValue =
     HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
-/// Whether the process runs: that this is answered is the answer.
-#[utoipa::path(get, path = "/livez", responses((status = 200, description = "It does", body = String)))]
+/// Liveness probe: returns 200 while the process runs.
+#[utoipa::path(get, path = "/livez", responses((status = 200, description = "The process is running", body = String)))]
 pub async fn live(_: Params<NoParams>) -> &'static str {
     "alive\n"
 }
 
-/// Whether the node serves: requests should be sent here.
-#[utoipa::path(get, path = "/readyz", responses((status = 200, description = "It does", body = String)))]
+/// Readiness probe: returns 200 while the node should receive traffic.
+#[utoipa::path(get, path = "/readyz", responses((status = 200, description = "The node is ready", body = String)))]
 pub async fn ready(
     State(app): State<Arc<App>>,
     caller: Caller,
@@ -43,26 +43,26 @@ pub async fn ready(
         Err(_) if app.service().epoch() == Epoch::ZERO => Err(not_initialised()),
         // Strangers need not know who else is there.
         Err(_) if caller.require(Need::View).is_err() => {
-            Err(Problem::new(ProblemCode::NoLeader, "the node does not serve now").into())
+            Err(Problem::new(ProblemCode::NoLeader, "the node is not ready").into())
         }
         Err(reasons) => Err(Problem::new(ProblemCode::NoLeader, reasons.join("; ")).into()),
     }
 }
 
-/// The answer of `GET /version`.
+/// The response of `GET /version`.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct VersionAnswer {
-    /// Name of the program.
+    /// Name of the binary.
     program: &'static str,
-    /// Its version.
+    /// Version of the binary.
     version: &'static str,
     /// Name of the node.
     node: String,
-    /// The feature levels that the program supports.
+    /// The feature levels that the binary supports.
     feature_levels: Vec<u8>,
 }
 
-/// Get the name and version of the program, and what it supports.
+/// Get the binary's name, version and supported feature levels.
 #[utoipa::path(get, path = "/version", responses((status = 200, description = "The version", body = VersionAnswer)))]
 pub async fn version(State(app): State<Arc<App>>, _: Params<NoParams>) -> Json<VersionAnswer> {
     let node = app.service().node_name().to_string();
@@ -71,11 +71,11 @@ pub async fn version(State(app): State<Arc<App>>, _: Params<NoParams>) -> Json<V
     Json(VersionAnswer { program, version, node, feature_levels })
 }
 
-/// Get numbers for Prometheus.
-#[utoipa::path(get, path = "/metrics", responses((status = 200, description = "The numbers", body = String)))]
+/// Get Prometheus metrics.
+#[utoipa::path(get, path = "/metrics", responses((status = 200, description = "Metrics in the Prometheus text format", body = String)))]
 pub async fn metrics(State(app): State<Arc<App>>, _: Params<NoParams>) -> impl IntoResponse {
     let own = [
-        ("ringkv_ring_epoch", "Epoch of the ring in force.", app.service().epoch().get()),
+        ("ringkv_ring_epoch", "Epoch of the current ring.", app.service().epoch().get()),
         (
             "ringkv_http_bodies_bytes",
             "Bytes of request bodies in memory.",
@@ -83,15 +83,15 @@ pub async fn metrics(State(app): State<Arc<App>>, _: Params<NoParams>) -> impl I
         ),
         (
             "ringkv_http_answers_bytes",
-            "Bytes of large values that wait for their clients.",
+            "Bytes of large values waiting to be sent to clients.",
             app.quotas().answers.used() as u64,
         ),
-        ("ringkv_http_waiters", "Long polls under way.", app.quotas().waiters.used() as u64),
+        ("ringkv_http_waiters", "Long polls in progress.", app.quotas().waiters.used() as u64),
     ];
     let mut text = app.metrics().render(&own);
     if let Some(credentials) = app.credentials() {
         let name = "ringkv_certificate_expiry_timestamp_seconds";
-        let help = "When the certificate of this node expires, in unix time.";
+        let help = "Expiry time of this node's certificate, in Unix seconds.";
         gauge(&mut text, name, help, &[(String::new(), credentials.expires_s() as f64)]);
     }
     app.service().hot_keys(false, Instant::now()).await.values().for_each(|keys| {

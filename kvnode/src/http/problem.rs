@@ -71,13 +71,13 @@ pub fn refuse(code: ProblemCode, detail: impl Into<String>) -> Refusal {
 /// For a path that the API does not have.
 pub async fn no_such_path(uri: Uri) -> Refusal {
     let shown: String = uri.path().chars().take(PATH_SHOWN_MAX).collect();
-    refuse(ProblemCode::NoSuchRoute, format!("the API has no path `{shown}`"))
+    refuse(ProblemCode::NoSuchRoute, format!("unknown API path `{shown}`"))
 }
 
 /// For a method that a path does not have; `Allow` names those that it has.
 #[must_use]
 pub fn method_not_allowed() -> Refusal {
-    refuse(ProblemCode::MethodNotAllowed, "the path does not have this method")
+    refuse(ProblemCode::MethodNotAllowed, "method not allowed for this path")
 }
 
 /// What to do about an empty node whose seed belongs to a cluster.
@@ -88,7 +88,7 @@ pub const SEED_HINT: &str = "run `kvctl status` on the seed's node, and `kvctl r
 pub fn not_initialised() -> Refusal {
     let problem = Problem::new(
         ProblemCode::ClusterNotInitialised,
-        "the cluster is not initialised; an operator founds it with `kvctl init`",
+        "the cluster is not initialized: run `kvctl init`",
     );
     problem.with_hint("kvctl init").into()
 }

@@ -17,7 +17,7 @@ use crate::orders;
 #[utoipa::path(
     get,
     path = RATE_LIMITS_PATH,
-    responses((status = 200, description = "All limits", body = RateLimits))
+    responses((status = 200, description = "All rate limits", body = RateLimits))
 )]
 pub async fn rate_limits(
     State(app): State<Arc<App>>,
@@ -27,12 +27,12 @@ pub async fn rate_limits(
     Ok(Json(described(&view.state)))
 }
 
-/// Limit how often clients may use the keys with a prefix, in the whole cluster; without numbers, remove the limit.
+/// Set a cluster-wide rate limit for a key prefix. Omit both rates to remove the limit.
 #[utoipa::path(
     post,
     path = RATE_LIMITS_PATH,
     request_body = RateLimit,
-    responses((status = 200, description = "All limits", body = RateLimits))
+    responses((status = 200, description = "All rate limits", body = RateLimits))
 )]
 pub async fn set_rate_limit(
     State(app): State<Arc<App>>,
@@ -46,7 +46,7 @@ pub async fn set_rate_limit(
     let prefix = prefix.ok_or_else(|| refused("`prefix` or `prefix_b64` is missing".to_owned()))?;
     if prefix.len() > cluster::RateLimit::PREFIX_BYTES_MAX {
         let longest = cluster::RateLimit::PREFIX_BYTES_MAX;
-        return Err(refused(format!("a limited prefix has at most {longest} bytes")));
+        return Err(refused(format!("the prefix of a rate limit must be at most {longest} bytes")));
     }
     let limit = cluster::RateLimit { reads, writes };
     let command = ClusterCommand::SetRateLimit { prefix: prefix.clone(), limit };

@@ -15,7 +15,7 @@ use crate::describe::plans::name_of;
 use crate::describe::words::sorted;
 use crate::recovery::{self, Findings};
 
-/// Get what has lost its majority, and what it can go on from.
+/// Preview a recovery: list what has lost its majority, and the replicas that it can recover from.
 #[utoipa::path(
     get,
     path = RECOVERY_PATH,
@@ -31,12 +31,12 @@ pub async fn preview(
     Ok(Json(describe(&found)))
 }
 
-/// Have everything without a majority go on from the newest copy that is left.
+/// Recover every Raft group that has lost its majority from its most recent surviving replica.
 #[utoipa::path(
     post,
     path = RECOVERY_PATH,
     request_body = RestartingRecoveryRequest,
-    responses((status = 200, description = "It goes on", body = RecoveryAnswer))
+    responses((status = 200, description = "The recovery has started", body = RecoveryAnswer))
 )]
 pub async fn recover(
     State(app): State<Arc<App>>,

@@ -68,26 +68,26 @@ impl RenderedRing {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct RingParams {
-    /// Answer only with a later epoch than this, else 304.
+    /// Return the ring only if its epoch is greater than this; otherwise return 304.
     after_epoch: Option<u64>,
-    /// How long to wait for one, such as `30s`.
+    /// How long to wait for a newer epoch, such as `30s`.
     #[serde(default, deserialize_with = "duration")]
     #[param(value_type = Option<String>, pattern = "^[0-9]+(ms|s|m|h)$")]
     wait: Option<Duration>,
-    /// The ring of this epoch, if it is still kept.
+    /// Return the ring of this epoch, if it is still in the ring history.
     epoch: Option<u64>,
 }
 
-/// Get the ring in force, and the directory of nodes.
+/// Get the current ring and the list of nodes.
 ///
-/// With `Accept: application/octet-stream` the answer is the ring's canonical bytes.
+/// With `Accept: application/octet-stream`, the response is the ring's canonical binary encoding.
 #[utoipa::path(
     get,
     path = RING_PATH,
     params(RingParams),
     responses(
         (status = 200, description = "The ring", body = RingDocument),
-        (status = 304, description = "There is no later epoch"),
+        (status = 304, description = "No newer epoch exists"),
     )
 )]
 pub async fn ring(
@@ -103,10 +103,12 @@ pub async fn ring(
             return kept(&app, &headers, Epoch::new(epoch));
         }
         RingParams { epoch: Some(_), .. } => {
-            return malformed("`epoch` names a ring; there is nothing to wait for");
+            return malformed(
+                "`epoch` selects a specific ring and cannot be combined with `after_epoch` or `wait`",
+            );
         }
         RingParams { after_epoch: None, wait: Some(_), .. } => {
-            return malformed("`wait` needs `after_epoch`: the epoch that is known already");
+            return malformed("`wait` requires `after_epoch`, the latest epoch that you know");
         }
         RingParams { after_epoch: None, wait: None, .. } => {
             service.view().ok_or_else(not_initialised)?
@@ -134,7 +136,7 @@ pub async fn ring(
 fn kept(app: &App, headers: &HeaderMap, epoch: Epoch) -> Result<Response, Refusal> {
     let view = app.service().view().ok_or_else(not_initialised)?;
     let Some(ring) = describe::kept_ring(&view.state, epoch) else {
-        let detail = format!("no ring of epoch {epoch} is kept");
+        let detail = format!("the ring of epoch {epoch} is not in the ring history");
         return Err(refuse(ProblemCode::NoSuchEpoch, detail));
     };
     Ok(match wants_canonical_bytes(headers) {
@@ -157,12 +159,12 @@ fn ring_answer(epoch: Epoch, content_type: &'static str, body: Bytes) -> Respons
     (headers, body).into_response()
 }
 
-/// Where a key lives, and who leads there as far as this node knows.
+/// Get a key's partition, its replicas, and the leader known to this node.
 #[utoipa::path(
     get,
     path = "/v1/locate/{key}",
     params(("key" = String, Path, description = "The key", min_length = 1, max_length = 4096)),
-    responses((status = 200, description = "The key's place", body = LocateAnswer))
+    responses((status = 200, description = "The key's partition and replicas", body = LocateAnswer))
 )]
 pub fn locate(app: &App, head: &Parts, path: KeyPath<'_>) -> Result<Response, Refusal> {
     if !matches!(head.method, Method::GET | Method::HEAD) {
@@ -196,7 +198,10 @@ async fn newer_than(
         return Ok(None);
     }
     let Some(_place) = app.quotas_of(extensions).waiters.take(1) else {
-        return Err(refuse(ProblemCode::Overloaded, "too many long polls are under way"));
+        return Err(refuse(
+            ProblemCode::Overloaded,
+            "too many concurrent long polls (long_polls_max): retry later",
+        ));
     };
     let mut stopping = app.stopping();
     Ok(tokio::select! {

@@ -116,11 +116,12 @@ fn described(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
         .title("ringkv")
         .version(env!("CARGO_PKG_VERSION"))
         .description(Some(format!(
-            "`{{key}}` is the rest of the path: percent-encoded raw bytes under `kv`, base64url without \
-             padding under `kv64`. Every answer carries `{KV_RING_EPOCH}`; answers about a key also \
-             `{KV_PARTITION}` and `{KV_SERVED_BY}`, stale ones `{KV_CONSISTENCY}` and \
-             `{KV_STALENESS_MS}`. `{KV_ROUTE}: direct` asks a node not to forward. Errors are \
-             problems (RFC 9457) with a stable `code` and the `outcome` of the request."
+            "`{{key}}` is the rest of the path: percent-encoded raw bytes under `kv`, base64url \
+             without padding under `kv64`. Every response has the `{KV_RING_EPOCH}` header. \
+             Responses for a key also have `{KV_PARTITION}` and `{KV_SERVED_BY}`, and stale reads \
+             add `{KV_CONSISTENCY}` and `{KV_STALENESS_MS}`. Send `{KV_ROUTE}: direct` to disable \
+             forwarding. Errors are problem details (RFC 9457) with a stable `code` and the \
+             `outcome` of the request."
         )))
         .build();
     for (raw, base64) in KEY_PATHS {
@@ -143,7 +144,7 @@ fn described(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
     api["components"]["securitySchemes"] = json!({"token": {
         "type": "http",
         "scheme": "bearer",
-        "description": "A token, `rk_...`. A cluster without credentials needs none.",
+        "description": "An access token, `rk_...`. Required only if the cluster has credentials.",
     }});
     api["security"] = json!([{"token": []}, {}]);
     for (_, base64) in KEY_PATHS {
@@ -197,7 +198,7 @@ fn operations(item: &mut PathItem) -> impl Iterator<Item = (&'static str, &mut O
 fn problem() -> Response {
     let problem = ContentBuilder::new().schema(Some(Ref::from_schema_name("Problem"))).build();
     ResponseBuilder::new()
-        .description("A problem: its `code` tells which")
+        .description("An error, identified by its `code`")
         .content(CONTENT_TYPE_PROBLEM, problem)
         .build()
 }

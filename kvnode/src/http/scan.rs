@@ -35,37 +35,37 @@ use crate::listing::KeyRange;
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ScanParams {
-    /// Only keys that begin with this.
+    /// Only keys with this prefix.
     #[param(max_length = 4096)]
     prefix: Option<String>,
     /// The prefix in base64.
     #[param(value_type = Option<Base64>, inline)]
     prefix_b64: Option<String>,
-    /// Only keys after this one: `next` of the last page.
+    /// Only keys after this key. Pass `next` from the previous page.
     #[param(max_length = 4096)]
     after: Option<String>,
-    /// The same in base64.
+    /// `after` in base64.
     #[param(value_type = Option<Base64>, inline)]
     after_b64: Option<String>,
-    /// Keys on the page, 100 by default.
+    /// Maximum number of keys per page (default: 100).
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
-    /// Whether the values are left out.
+    /// Omit the values.
     #[serde(default)]
     keys_only: bool,
-    /// `key`, or `partition`: one partition after another, which costs less.
+    /// `key` sorts by key. `partition` lists one partition after another, which is cheaper.
     #[serde(default)]
     #[param(inline)]
     order: ScanOrder,
-    /// Partitions to leave out, separated by commas. Use it to list the other keys while these are unavailable.
+    /// Comma-separated partitions to skip. Use it to list the other keys while these partitions are unavailable.
     #[param(pattern = "^[0-9]{1,5}(,[0-9]{1,5})*$")]
     skip_partitions: Option<String>,
 }
 
-/// List keys with their values, page by page.
+/// List keys and their values, one page at a time.
 ///
-/// Each partition's part of a page is as new as a linearizable read. Keys that nobody touches meanwhile appear exactly
-/// once. With a whole tag in the prefix, such as `{user7}`, one partition is read alone.
+/// Each partition's part of a page is read linearizably. Keys that are not modified during the scan appear exactly
+/// once. If the prefix contains a complete tag, such as `{user7}`, only one partition is read.
 #[utoipa::path(
     get,
     path = SCAN_PATH,
@@ -82,7 +82,7 @@ pub async fn scan(
     require_level(&app, Level::FOURTH, "listing keys")?;
     let keys_max = params.limit.unwrap_or(PAGE_KEYS_DEFAULT);
     if !(1..=PAGE_KEYS_MAX).contains(&keys_max) {
-        let detail = format!("`limit` is a number from 1 to {PAGE_KEYS_MAX}");
+        let detail = format!("`limit` must be between 1 and {PAGE_KEYS_MAX}");
         return Err(refuse(ProblemCode::MalformedRequest, detail));
     }
     let range = KeyRange {
@@ -135,7 +135,7 @@ pub fn key_of(
     let bytes_max = Limits::KEY_BYTES_MAX;
     let checked = match bytes_of(text, base64, name) {
         Ok(Some(key)) if key.len() > bytes_max => {
-            Err(format!("`{name}` has more than {bytes_max} bytes"))
+            Err(format!("`{name}` exceeds the limit of {bytes_max} bytes"))
         }
         other => other,
     };

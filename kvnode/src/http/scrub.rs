@@ -13,11 +13,11 @@ use super::extract::{Deadline, Json, NoParams, Params};
 use super::problem::Refusal;
 use crate::scrub;
 
-/// Get when all copies were last compared, and how they differ.
+/// Get the time of the last scrub and the differences that it found between replicas.
 #[utoipa::path(
     get,
     path = SCRUB_PATH,
-    responses((status = 200, description = "How far the comparison is", body = ScrubStatus))
+    responses((status = 200, description = "The scrub status", body = ScrubStatus))
 )]
 pub async fn scrub_status(
     State(app): State<Arc<App>>,
@@ -26,12 +26,12 @@ pub async fn scrub_status(
     scrub::status(app.service()).await.map(Json).map_err(|error| app.refused(error))
 }
 
-/// Have the copies of all partitions compared now.
+/// Start a scrub, which compares the replicas of all partitions.
 #[utoipa::path(
     post,
     path = SCRUB_PATH,
     request_body = ScrubRequest,
-    responses((status = 200, description = "It has begun", body = ScrubStatus))
+    responses((status = 200, description = "The scrub has started", body = ScrubStatus))
 )]
 pub async fn start_scrub(
     State(app): State<Arc<App>>,
@@ -42,12 +42,12 @@ pub async fn start_scrub(
     scrub::start(app.service(), deadline).await.map(Json).map_err(|error| app.refused(error))
 }
 
-/// Have copies that differ replaced by those of other nodes.
+/// Replace divergent replicas with snapshots from other nodes.
 #[utoipa::path(
     post,
     path = REPAIR_COPIES_PATH,
     request_body = RepairCopiesRequest,
-    responses((status = 200, description = "They are being replaced", body = RepairCopiesAnswer))
+    responses((status = 200, description = "The replicas are being replaced", body = RepairCopiesAnswer))
 )]
 pub async fn repair_copies(
     State(app): State<Arc<App>>,

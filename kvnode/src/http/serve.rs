@@ -110,7 +110,10 @@ pub async fn serve(listener: TcpListener, face: Arc<Face>, stop: watch::Receiver
     close.send_replace(true);
     let all_ended = async { while tasks.join_next().await.is_some() {} };
     if timeout(app.limits().drain_timeout, all_ended).await.is_err() {
-        tracing::info!("cut off {} connections that did not end in time", tasks.len());
+        tracing::info!(
+            "closed {} connections that did not finish within drain_timeout",
+            tasks.len()
+        );
         tasks.shutdown().await;
     }
 }
@@ -213,9 +216,9 @@ async fn connection(
         let is_cut = !is_multiplexed && activity.first_line().was_cut(&request);
         async move {
             let mut answer = if is_cut {
-                refused(&face, ProblemCode::MalformedKey, "write `#` as `%23` in a path")
+                refused(&face, ProblemCode::MalformedKey, "encode `#` as `%23` in a path")
             } else if lacks_length(&request) {
-                let detail = "over HTTP/1.0, `Content-Length` must say how long the body is";
+                let detail = "an HTTP/1.0 request with a body requires `Content-Length`";
                 refused(&face, ProblemCode::MalformedRequest, detail)
             } else {
                 face.answer(request, &arrival).await
@@ -327,7 +330,7 @@ pub(crate) async fn pause_after(error: &io::Error, accepts: &Lasting<()>) {
     );
     if !concerns_one_connection {
         if accepts.failed((), &error.to_string()) {
-            tracing::warn!("no connection of a client can be accepted: {error}");
+            tracing::warn!("cannot accept client connections: {error}");
         }
         sleep(ACCEPT_PAUSE).await;
     }

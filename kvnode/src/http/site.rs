@@ -17,14 +17,11 @@ pub fn check(app: &App, head: &Parts) -> Result<(), Refusal> {
     // Browsers always send one.
     let Some(host) = host else { return Ok(()) };
     if !is_own(app, host_of(host)) {
-        let detail = format!(
-            "this node is not called {:?}: `kvnode --host-names` allows more names",
-            host_of(host)
-        );
+        let detail =
+            format!("unknown host name {:?}: allow it with `kvnode --host-names`", host_of(host));
         return Err(refuse(ProblemCode::ForeignSite, detail));
     }
-    let foreign =
-        || Err(refuse(ProblemCode::ForeignSite, "the request comes from a page of another site"));
+    let foreign = || Err(refuse(ProblemCode::ForeignSite, "cross-site requests are not allowed"));
     let Some(origin) = head.headers.get(ORIGIN) else {
         // Pictures and scripts have none. A link that somebody follows is no request of the page.
         let says = |name: &str, word: &str| text(head.headers.get(name)) == Some(word);

@@ -30,7 +30,7 @@ pub async fn tokens(
     Ok(Json(described(&view.state)))
 }
 
-/// Make a token. Its secret is told this once; the cluster keeps a hash of it.
+/// Create a token. The secret is returned only once; the cluster stores its hash.
 #[utoipa::path(
     post,
     path = TOKENS_PATH,
@@ -52,7 +52,7 @@ pub async fn create(
     if !is_name(&request.name) {
         let longest = AccessToken::NAME_BYTES_MAX;
         let detail = format!(
-            "a token's `name` has 1 to {longest} characters out of A-Z, a-z, 0-9, `.`, `_`, `-`"
+            "a token's `name` must be 1 to {longest} characters from A-Z, a-z, 0-9, `.`, `_`, `-`"
         );
         return Err(refused(detail));
     }
@@ -86,12 +86,12 @@ async fn make_room(app: &App, name: &str, now_ms: u64, deadline: Instant) -> Res
     Ok(())
 }
 
-/// Revoke a token. Every node that hears from the cluster refuses it within three seconds.
+/// Revoke a token. Every node that is connected to the cluster rejects it within three seconds.
 #[utoipa::path(
     post,
     path = REVOKE_TOKEN_PATH,
     request_body = RevokeToken,
-    responses((status = 200, description = "The tokens that are left", body = Tokens))
+    responses((status = 200, description = "The remaining tokens", body = Tokens))
 )]
 pub async fn revoke(
     State(app): State<Arc<App>>,
@@ -113,14 +113,17 @@ pub async fn revoke(
 fn scopes_of(asked: &token::Scopes) -> Result<Scopes, String> {
     let token::Scopes { read, write, metrics, view, admin } = asked.clone();
     if asked == &token::Scopes::default() {
-        return Err("`scopes` must allow something".to_owned());
+        return Err("`scopes` must grant at least one permission".to_owned());
     }
     for prefixes in [&read, &write] {
         if prefixes.len() > AccessToken::PREFIXES_MAX {
-            return Err(format!("a token has at most {} prefixes", AccessToken::PREFIXES_MAX));
+            return Err(format!("a token can have at most {} prefixes", AccessToken::PREFIXES_MAX));
         }
         if prefixes.iter().any(|prefix| prefix.len() > AccessToken::PREFIX_BYTES_MAX) {
-            return Err(format!("a prefix has at most {} bytes", AccessToken::PREFIX_BYTES_MAX));
+            return Err(format!(
+                "a prefix must be at most {} bytes",
+                AccessToken::PREFIX_BYTES_MAX
+            ));
         }
     }
     let bytes = |prefixes: Vec<String>| prefixes.into_iter().map(Bytes::from).collect();

@@ -137,7 +137,7 @@ async fn seen(app: &App, Asked { node, key }: Asked) -> Result<Page, Refusal> {
     let view = app.service().view().ok_or_else(not_initialised)?;
     let located = match key.filter(|key| !key.is_empty()) {
         Some(key) if key.len() > KEY_BYTES_MAX => {
-            let detail = format!("a key has at most {KEY_BYTES_MAX} bytes");
+            let detail = format!("a key must be at most {KEY_BYTES_MAX} bytes");
             return Err(refuse(ProblemCode::KeyTooLong, detail));
         }
         Some(key) => {

@@ -16,12 +16,14 @@ use super::problem::{Refusal, of_request};
 use super::writes::require_level;
 use crate::orders;
 
-/// Keep leaderships away from a node, or no longer; returns once it leads nothing that others can lead.
+/// Turn maintenance mode on or off for a node.
+///
+/// When turning it on, the request returns once the node has transferred every leadership that another node can take.
 #[utoipa::path(
     post,
     path = MAINTENANCE_PATH,
     request_body = MaintenanceRequest,
-    responses((status = 200, description = "It is in maintenance, or no longer", body = MaintenanceAnswer))
+    responses((status = 200, description = "Maintenance mode was updated", body = MaintenanceAnswer))
 )]
 pub async fn maintain(
     State(app): State<Arc<App>>,
@@ -33,14 +35,15 @@ pub async fn maintain(
     Ok(Json(MaintenanceAnswer { leaders: leaders.map_err(|error| app.refused(error))? }))
 }
 
-/// Take no writes of clients, or take them again; returns once that holds for all partitions.
+/// Turn read-only mode on or off.
 ///
-/// Writes are refused with the code `read-only` then. It may be repeated.
+/// Returns once the change applies to all partitions. In read-only mode, writes are rejected with the code `read-only`.
+/// The request is safe to retry.
 #[utoipa::path(
     post,
     path = READ_ONLY_PATH,
     request_body = ReadOnlyRequest,
-    responses((status = 200, description = "The cluster is read-only, or no longer", body = ReadOnlyAnswer))
+    responses((status = 200, description = "Read-only mode was updated", body = ReadOnlyAnswer))
 )]
 pub async fn set_read_only(
     State(app): State<Arc<App>>,
@@ -53,20 +56,20 @@ pub async fn set_read_only(
     let set = app.service().set_read_only(millis, deadline).await;
     let versions = set.map_err(|error| {
         let mut problem = of_request(error, app.service().view().as_deref()).into_problem();
-        problem
-            .detail
-            .push_str("; other partitions may have followed the order: repeat it, or undo it");
+        problem.detail.push_str(
+            "; the change may have been applied to other partitions: retry it or revert it",
+        );
         Refusal::from(problem.with_outcome(Outcome::Unknown, Retry::Safe))
     })?;
     Ok(Json(ReadOnlyAnswer { versions: versions.into_iter().map(Version::get).collect() }))
 }
 
-/// Finish an upgrade: put the newest feature level in force that every node supports.
+/// Finish an upgrade: activate the highest feature level that every node supports.
 #[utoipa::path(
     post,
     path = FINISH_UPGRADE_PATH,
     request_body = FinishUpgradeRequest,
-    responses((status = 200, description = "It is finished", body = FinishUpgradeAnswer))
+    responses((status = 200, description = "The upgrade is finished", body = FinishUpgradeAnswer))
 )]
 pub async fn finish_upgrade(
     State(app): State<Arc<App>>,

@@ -46,12 +46,12 @@ pub fn bytes_of(
     name: &str,
 ) -> Result<Option<Bytes>, String> {
     match (text, base64) {
-        (Some(_), Some(_)) => Err(format!("`{name}` and `{name}_b64` exclude each other")),
+        (Some(_), Some(_)) => Err(format!("`{name}` and `{name}_b64` are mutually exclusive")),
         (Some(text), None) => Ok(Some(text.into())),
         (None, None) => Ok(None),
         (None, Some(base64)) => kvapi::batch::decode_base64(&base64)
             .map(|bytes| Some(bytes.into()))
-            .ok_or_else(|| format!("`{name}_b64` is no base64")),
+            .ok_or_else(|| format!("`{name}_b64` is not valid base64")),
     }
 }
 

@@ -48,18 +48,19 @@ const LAST_EVENT_ID: &str = "last-event-id";
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct WatchParams {
-    /// Only keys that begin with this.
+    /// Only keys with this prefix.
     #[param(max_length = 4096)]
     prefix: Option<String>,
     /// The prefix in base64.
     #[param(value_type = Option<Base64>, inline)]
     prefix_b64: Option<String>,
-    /// The token to go on from; from now on, if there is none. With `POST` it is the body.
+    /// Resume token. Without it, the watch starts now. With `POST`, send the token as the body instead.
     from: Option<String>,
-    /// Whether a `put` has the value, if it still is the key's.
+    /// Include the value in `put` events, if it is still the key's current value.
     #[serde(default)]
     values: bool,
-    /// Also tell `touch`, when a value is kept for another time, and `read-only`, when a partition takes no more writes.
+    /// Also send `touch` events, when a key's TTL changes, and `read-only` events, when a partition stops accepting
+    /// writes.
     #[serde(default)]
     all: bool,
 }
@@ -69,18 +70,19 @@ pub struct WatchParams {
 #[expect(dead_code, reason = "it stands in the description of the API alone")]
 struct WatchEvent {
     event: EventKind,
-    /// For `progress`: the token.
+    /// For `progress`: the resume token.
     id: Option<String>,
-    /// A `Progress` for `progress`, else a `KeyChange`.
+    /// A `Progress` for `progress` events, otherwise a `KeyChange`.
     #[schema(content_media_type = "application/json")]
     data: String,
 }
 
-/// Watch keys: server-sent events `put`, `delete` and `expire`, in order for each key, and `progress` with a token.
+/// Watch keys for changes.
 ///
-/// The first event is a `progress`. With its token, or a later one, a watch goes on after all that was told before it,
-/// on any node. Once that is no longer possible the answer is 410, with a new token in `token`: list the keys, then
-/// watch from that one.
+/// The response is a stream of server-sent events. `put`, `delete` and `expire` events are ordered per key. `progress`
+/// events carry a resume token, and the first event is always `progress`. Pass a resume token to any node to continue
+/// after the events that preceded it. If the token has expired, the response is 410 with a new resume token in `token`:
+/// list the keys, then watch from the new token.
 #[utoipa::path(
     get,
     path = WATCH_PATH,
@@ -103,7 +105,7 @@ pub async fn watch(
     begin(app, deadline, caller, wanted, &extensions).await
 }
 
-/// Watch keys, with the token in the body: it may be too long for some proxies.
+/// Watch keys, with the resume token in the body. Use this if the token is too long for a proxy's URL limit.
 #[utoipa::path(
     post,
     path = WATCH_PATH,
@@ -120,7 +122,7 @@ pub async fn watch_from(
     mut body: Body,
 ) -> Result<Response, Refusal> {
     if params.from.is_some() {
-        let detail = "the token stands in the body: leave out `from`, or send a `GET`";
+        let detail = "`POST` takes the resume token in the body: omit `from`, or use `GET`";
         return Err(refuse(ProblemCode::MalformedRequest, detail));
     }
     let interest = interest_of(&params, &caller)?;
@@ -158,7 +160,10 @@ async fn begin(
     require_level(&app, needed, "watching for changes")?;
     let from = token.map(|token| Position::decode(&token).ok_or_else(no_token)).transpose()?;
     let Some(place) = app.quotas_of(extensions).watchers.take(1) else {
-        return Err(refuse(ProblemCode::Overloaded, "too many clients watch this node"));
+        return Err(refuse(
+            ProblemCode::Overloaded,
+            "too many watches are open on this node (watchers_max)",
+        ));
     };
     let prefix = interest.prefix.clone();
     let watching = app.service().watch(interest, from, deadline).await;
@@ -190,7 +195,10 @@ async fn begin(
 }
 
 fn no_token() -> Refusal {
-    refuse(ProblemCode::MalformedRequest, "`from` is no token of a `progress` event")
+    refuse(
+        ProblemCode::MalformedRequest,
+        "invalid resume token: `from` must be the token of a `progress` event",
+    )
 }
 
 fn refusal(app: &App, error: WatchError) -> Refusal {
@@ -198,8 +206,7 @@ fn refusal(app: &App, error: WatchError) -> Refusal {
         WatchError::Request(error) => of_request(error, app.service().view().as_deref()),
         WatchError::OtherKeys => refuse(ProblemCode::MalformedRequest, error.to_string()),
         WatchError::TooOld { now } => {
-            let detail = "not all that happened since the token is known any more: list the keys, then watch \
-                          from `token`";
+            let detail = "the resume token has expired: list the keys, then watch from `token`";
             Problem { token: Some(now), ..Problem::new(ProblemCode::TokenTooOld, detail) }.into()
         }
     }

@@ -38,7 +38,7 @@ pub fn once_of(app: &App, headers: &HeaderMap) -> Result<Option<Once>, Refusal> 
     let Some(name) = text_of(headers, &IDEMPOTENCY_KEY)? else {
         return match headers.contains_key(KV_IDEMPOTENCY_WINDOW) {
             true => {
-                let detail = format!("`{KV_IDEMPOTENCY_WINDOW}` needs an `{IDEMPOTENCY_KEY}`");
+                let detail = format!("`{KV_IDEMPOTENCY_WINDOW}` requires an `{IDEMPOTENCY_KEY}`");
                 Err(refuse(ProblemCode::MalformedRequest, detail))
             }
             false => Ok(None),
@@ -51,7 +51,7 @@ pub fn once_of(app: &App, headers: &HeaderMap) -> Result<Option<Once>, Refusal> 
             seconds.filter(|it| (1..=Once::WINDOW_MS_MAX / 1000).contains(it)).ok_or_else(|| {
                 let most = Once::WINDOW_MS_MAX / 1000;
                 let detail =
-                    format!("`{KV_IDEMPOTENCY_WINDOW}` is a number of seconds from 1 to {most}");
+                    format!("`{KV_IDEMPOTENCY_WINDOW}` must be between 1 and {most} seconds");
                 refuse(ProblemCode::MalformedRequest, detail)
             })?
         }
@@ -60,7 +60,7 @@ pub fn once_of(app: &App, headers: &HeaderMap) -> Result<Option<Once>, Refusal> 
     let once = Once { name, place: 0, taken_ms: app.service().clock_ms(), window_ms };
     if !once.is_legal() {
         let most = Once::NAME_BYTES_MAX;
-        let detail = format!("`{IDEMPOTENCY_KEY}` has 1 to {most} visible ASCII characters");
+        let detail = format!("`{IDEMPOTENCY_KEY}` must be 1 to {most} visible ASCII characters");
         return Err(refuse(ProblemCode::MalformedRequest, detail));
     }
     require_writes(app, "the header `Idempotency-Key`")?;
@@ -72,7 +72,7 @@ fn text_of<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a s
     let Some(value) = values.next() else { return Ok(None) };
     let text = value.to_str().ok().filter(|_| values.next().is_none());
     text.map(Some).ok_or_else(|| {
-        let detail = format!("the header `{name}` cannot be understood");
+        let detail = format!("invalid `{name}` header");
         refuse(ProblemCode::MalformedRequest, detail)
     })
 }
@@ -109,7 +109,8 @@ pub fn ttl_of(text: &str, word: TtlWord) -> Result<Lifetime, String> {
             };
             let most = kvapi::ttl::TTL_MAX.as_secs();
             Err(format!(
-                "`ttl` is a time as `@UNIX_MS`, a number of seconds from 0.001 to {most}{words}"
+                "`ttl` must be a timestamp (`@UNIX_MS`) or a number of seconds from 0.001 to \
+                 {most}{words}"
             ))
         }
     }
@@ -126,7 +127,7 @@ pub fn problem_of(result: &WriteResult) -> Option<Problem> {
         | WriteResult::Touched(_)
         | WriteResult::Read(_) => None,
         WriteResult::Unread => {
-            let detail = "the answer to the batch has no room for the value: read it alone";
+            let detail = "the value does not fit in the batch response: read the key separately";
             problem(ProblemCode::ValueTooLarge, detail.to_owned())
         }
         WriteResult::ConditionFailed(Some(version)) => {
@@ -135,22 +136,20 @@ pub fn problem_of(result: &WriteResult) -> Option<Problem> {
             Some(problem.with_version(version.get()))
         }
         WriteResult::ConditionFailed(None) => {
-            problem(ProblemCode::PreconditionFailed, "the key is absent".to_owned())
+            problem(ProblemCode::PreconditionFailed, "the key does not exist".to_owned())
         }
-        WriteResult::Absent => {
-            problem(ProblemCode::NotFound, "no value is stored under the key".to_owned())
-        }
+        WriteResult::Absent => problem(ProblemCode::NotFound, "key not found".to_owned()),
         WriteResult::NotANumber(version) => {
-            let detail = "the value is no decimal number of 64 bits";
+            let detail = "the value is not a 64-bit decimal integer";
             let problem = Problem::new(ProblemCode::NotANumber, detail);
             Some(problem.with_version(version.get()))
         }
         WriteResult::Overflow(version) => {
-            let detail = "the number would leave the range of 64 bits";
+            let detail = "the result would overflow a 64-bit integer";
             Some(Problem::new(ProblemCode::Overflow, detail).with_version(version.get()))
         }
         WriteResult::TooLong { bytes, bytes_max } => {
-            let detail = format!("the value would have {bytes} bytes; {bytes_max} are allowed");
+            let detail = format!("the value would be {bytes} bytes; the limit is {bytes_max}");
             problem(ProblemCode::ValueTooLarge, detail)
         }
     }
@@ -161,16 +160,17 @@ pub fn problem_of(result: &WriteResult) -> Option<Problem> {
 pub fn not_taken(refusal: OnceRefusal) -> Problem {
     match refusal {
         OnceRefusal::OtherWrite => {
-            let detail = "another write to this key had the same `Idempotency-Key`";
+            let detail = "the `Idempotency-Key` was already used for a different write to this key";
             Problem::new(ProblemCode::IdempotencyKeyReused, detail)
         }
         OnceRefusal::TooLate => {
-            let detail = "the write was under way for longer than it is remembered";
+            let detail =
+                "the write took longer than its idempotency window: read the key before you retry";
             let problem = Problem::new(ProblemCode::OutcomeUnknown, detail);
             problem.with_outcome(Outcome::Unknown, Retry::ReadFirst)
         }
         OnceRefusal::Full => {
-            let detail = "the partition remembers as many writes as it may";
+            let detail = "the partition has reached its limit of idempotency keys: retry later";
             Problem::new(ProblemCode::Overloaded, detail)
         }
     }

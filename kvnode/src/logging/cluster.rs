@@ -27,7 +27,7 @@ pub(super) fn changes(old: &View, new: &View, here: NodeId) -> Vec<Line> {
             lines.push(applied(new, plan));
         }
         if epoch_of(plan) == Some(new.epoch()) && new.epoch() > old.epoch() {
-            let line = Line::info("epoch published: its ring is in force");
+            let line = Line::info("new ring published");
             lines.push(line.of_epoch(new.epoch()).of_plan(plan.id));
         }
         progressed(new, before, plan, &mut lines);
@@ -46,7 +46,7 @@ pub(super) fn founded(state: &ClusterState, here: NodeId) -> Option<Line> {
     let zones: std::collections::BTreeSet<_> = nodes.iter().map(|node| &node.zone).collect();
     let partitions = state.ring.partition_bits().count();
     let text = format!(
-        "cluster founded: nodes {}, zones {}, partitions {partitions}, copies of each {}",
+        "cluster bootstrapped: nodes {}, zones {}, partitions {partitions}, replication factor {}",
         nodes.len(),
         zones.len(),
         state.ring.replication_factor(),
@@ -77,7 +77,7 @@ fn directory(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
             Some(before) if before.registration == *now => continue,
             Some(_) => "node changed its registration",
             None if new.predecessor(*id).is_some() => {
-                "new node registered to replace the one of its name, which is down"
+                "new node registered to replace the down node of the same name"
             }
             None => "node registered",
         };
@@ -90,7 +90,7 @@ fn directory(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
     for (id, departure) in &new.departed {
         if old.departed.get(id) != Some(departure) {
             let text = match departure.is_lost {
-                true => "node was given up: its identity and its data are not used again",
+                true => "node was evicted: its identity and data will not be used again",
                 false => "node has left the cluster",
             };
             lines.push(Line::info(text).of_node(departure.name.as_str()));
@@ -106,7 +106,9 @@ fn health(old: &ClusterState, new: &ClusterState, here: NodeId, lines: &mut Vec<
         }
         let line = match record.health {
             Health::Up => Line::info("node is back"),
-            Health::Suspect if before.health == Health::Down => Line::info("node answers again"),
+            Health::Suspect if before.health == Health::Down => {
+                Line::info("node is responding again")
+            }
             Health::Suspect => Line::info("node is suspect: heartbeats are missing"),
             // A node that starts reads here what the others had said of it.
             Health::Down if *id == here => Line::info("node was down"),
@@ -134,10 +136,10 @@ fn seconds(settings: &ClusterSettings) -> u64 {
 
 fn settings(old: &ClusterSettings, new: &ClusterSettings) -> Option<Line> {
     let pairs = [
-        ("copy bytes per second", old.copy.bytes_per_second, new.copy.bytes_per_second),
+        ("transfer bytes per second", old.copy.bytes_per_second, new.copy.bytes_per_second),
         ("moves per node", old.copy.moves_per_node.into(), new.copy.moves_per_node.into()),
-        ("grace in seconds", old.grace_ms / 1000, new.grace_ms / 1000),
-        ("repair after seconds", seconds(old), seconds(new)),
+        ("grace period in seconds", old.grace_ms / 1000, new.grace_ms / 1000),
+        ("repair delay in seconds", seconds(old), seconds(new)),
         ("membership voters", old.group0_voters().into(), new.group0_voters().into()),
     ];
     let changed = pairs.iter().filter(|(_, old, new)| old != new);
@@ -152,7 +154,7 @@ fn rate_limits(old: &RateLimits, new: &RateLimits, lines: &mut Vec<Line>) {
         let limit = new.get(prefix).copied().unwrap_or_default();
         if old.get(prefix).copied().unwrap_or_default() != limit {
             lines.push(Line::info(format!(
-                "rate limit of keys with `{}` changed: {} reads and {} writes per second",
+                "rate limit for prefix `{}` changed: {} reads and {} writes per second",
                 prefix.escape_ascii(),
                 number(limit.reads),
                 number(limit.writes)
@@ -191,9 +193,9 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
     if serves(new) && !old.is_some_and(serves) {
         let stuck = new.moves.iter().filter(|moved| moved.stage.lacks_majority()).count();
         say(match stuck {
-            0 => Line::info("new owners serve: all moves have swapped"),
+            0 => Line::info("new owners are serving: all moves have switched over"),
             _ => Line::warn(format!(
-                "new owners serve, but {stuck} moves wait for partitions without a majority"
+                "new owners are serving, but {stuck} moves are waiting for partitions without a majority"
             )),
         });
     }
@@ -207,8 +209,8 @@ fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>
     };
     if retires(new) && !old.is_some_and(retires) {
         say(Line::info(match new.lost().next() {
-            None => "grace is over: old copies are destroyed",
-            Some(_) => "old copies are destroyed",
+            None => "grace period ended: deleting old replicas",
+            Some(_) => "deleting old replicas",
         }));
     }
     let ended = |plan: &Plan| match plan.phase {
@@ -288,8 +290,8 @@ fn cause(reason: &Obstacle) -> (Option<NodeId>, &'static str) {
         Obstacle::VoterDown(node) => (node, "voter down"),
         Obstacle::OldOwnerDown(node) => (node, "old owner down"),
         Obstacle::TargetDiskFull(node) => (node, "disk full"),
-        Obstacle::CopyTooSlow(node, _) => (node, "copy too slow"),
-        Obstacle::CopyFails(node, _) => (node, "copy fails"),
+        Obstacle::CopyTooSlow(node, _) => (node, "transfer too slow"),
+        Obstacle::CopyFails(node, _) => (node, "transfer failing"),
         Obstacle::Mismatch { node, range: _ } => (node, "mismatch"),
     };
     (Some(*node), cause)

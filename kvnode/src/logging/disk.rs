@@ -41,13 +41,14 @@ impl Disk {
         let before = std::mem::replace(&mut self.room, room);
         match room {
             _ if room == before => None,
-            DiskRoom::Enough => Some(Line::info("disk has room again")),
+            DiskRoom::Enough => Some(Line::info("disk has enough free space again")),
             DiskRoom::Low => Some(Line::warn(
-                "disk is nearly full: free space is below disk_reserve_bytes, and other nodes lead while they \
-                 have room",
+                "disk is nearly full: free space is below disk_reserve_bytes; transferring \
+                 leaderships to nodes with free space",
             )),
             DiskRoom::Full => Some(Line::warn(
-                "disk is full: less than half of disk_reserve_bytes is free, and no writes are taken",
+                "disk is full: less than half of disk_reserve_bytes is free; this node has \
+                 stopped accepting replicated writes",
             )),
         }
     }
@@ -65,7 +66,7 @@ impl Disk {
             return Some(Line::info(text));
         }
         let text = format!(
-            "disk is slow: a sync takes {:.1} s; other nodes are given the leaderships",
+            "disk is slow: a sync takes {:.1} s; transferring leaderships to other nodes",
             longest.as_secs_f32()
         );
         let line = if longest < ALARMING { Line::info(text) } else { Line::warn(text) };
@@ -120,6 +121,6 @@ mod tests {
         let full = look(&mut disk, DiskRoom::Full, 0);
         assert!(full[0].starts_with("WARN disk is full"), "{full:?}");
         assert_eq!(look(&mut disk, DiskRoom::Full, 0), NOTHING);
-        assert_eq!(look(&mut disk, OK, 0), ["INFO disk has room again"]);
+        assert_eq!(look(&mut disk, OK, 0), ["INFO disk has enough free space again"]);
     }
 }

@@ -6,7 +6,8 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 /// A word in the place of a level that is none.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
-    "{word:?} is no level: use off, error, warn, info, debug or trace, and MODULE=LEVEL for a module"
+    "invalid level {word:?}: use off, error, warn, info, debug or trace, or MODULE=LEVEL for one \
+     module"
 )]
 pub(crate) struct FilterError {
     word: String,

@@ -34,7 +34,7 @@ impl Reached {
         self.told.retain(|node| {
             let is_over = !unreached.contains(node);
             if let Some(name) = view.name_of(*node).filter(|_| is_over) {
-                lines.push(Line::info("node is reached again").of_node(name.as_str()));
+                lines.push(Line::info("node is reachable again").of_node(name.as_str()));
             }
             !is_over
         });
@@ -62,6 +62,6 @@ mod tests {
         assert!(look(&[2, 9], "refused").is_empty());
         assert_eq!(look(&[2, 9], "refused"), ["INFO cannot reach node: refused node=n2"]);
         assert!(look(&[2, 9], "silent").is_empty());
-        assert_eq!(look(&[9], "silent"), ["INFO node is reached again node=n2"]);
+        assert_eq!(look(&[9], "silent"), ["INFO node is reachable again node=n2"]);
     }
 }

@@ -77,17 +77,20 @@ impl Replicas {
         if groups.is_empty() {
             self.leaderless_since = None;
             let was_told = std::mem::take(&mut self.is_leaderless_told);
-            return was_told.then(|| Line::info("all partitions here have a leader again"));
+            return was_told.then(|| Line::info("all partitions on this node have a leader again"));
         }
         let since = *self.leaderless_since.get_or_insert(at);
         if self.is_leaderless_told || at.duration_since(since) < LEADERLESS_MAX {
             return None;
         }
         self.is_leaderless_told = true;
-        let text = "no leader: a majority of the copies is needed";
+        let text = "no leader: a majority of the replicas is required";
         Some(match groups.as_slice() {
             [group] => Line::warn(text).of_group(*group),
-            _ => Line::warn(format!("{} partitions with a copy here have {text}", groups.len())),
+            _ => Line::warn(format!(
+                "{} partitions with a replica on this node have {text}",
+                groups.len()
+            )),
         })
     }
 }
@@ -207,8 +210,8 @@ fn changes_of(old: &ByGroup, new: &ByGroup, name: &impl Fn(NodeId) -> String) ->
         }
     };
     let copies = |count| match count {
-        1 => "installed 1 copy".to_owned(),
-        _ => format!("installed {count} copies"),
+        1 => "installed 1 snapshot".to_owned(),
+        _ => format!("installed {count} snapshots"),
     };
     let configurations = |count| match count {
         1 => "configuration changed:".to_owned(),

@@ -4,57 +4,66 @@ use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gau
 
 /// Names and meanings of counters.
 const COUNTERS: &[(&str, &str)] = &[
-    ("ringkv_alarms_total", "Alarms raised; ringkv_alarms_active has those that stand."),
-    ("ringkv_copy_damaged_chunks_total", "Chunks of copies that arrived damaged."),
-    ("ringkv_core_messages_dropped_total", "Messages of peers dropped because the core was busy."),
-    ("ringkv_core_requests_refused_total", "Requests refused because the core was busy."),
+    ("ringkv_alarms_total", "Alarms raised. See ringkv_alarms_active for the active alarms."),
+    ("ringkv_copy_damaged_chunks_total", "Corrupt snapshot chunks received."),
+    (
+        "ringkv_core_messages_dropped_total",
+        "Peer messages dropped because the core thread was busy.",
+    ),
+    ("ringkv_core_requests_refused_total", "Requests rejected because the core thread was busy."),
     ("ringkv_disk_syncs_total", "Syncs of the write-ahead log."),
-    ("ringkv_forwarded_requests_total", "Requests of clients that another node answered."),
+    ("ringkv_forwarded_requests_total", "Client requests forwarded to another node."),
     (
         "ringkv_misrouted_requests_total",
-        "Requests of clients that went to a node first which did not lead.",
+        "Client requests first sent to a node that was not the leader.",
     ),
-    ("ringkv_peer_connections_lost_total", "Connections to peers that ended, by channel."),
-    ("ringkv_peer_connections_refused_total", "Connections of peers refused: there were too many."),
+    ("ringkv_peer_connections_lost_total", "Peer connections closed, by channel."),
+    (
+        "ringkv_peer_connections_refused_total",
+        "Peer connections rejected because too many were open.",
+    ),
     ("ringkv_peer_connects_total", "Attempts to connect to peers, by result."),
     ("ringkv_peer_frames_received_total", "Frames received from peers, by kind."),
     ("ringkv_peer_frames_sent_total", "Frames sent to peers, by kind."),
-    ("ringkv_peer_messages_dropped_total", "Messages to peers dropped: no room, or no such peer."),
-    ("ringkv_peer_messages_refused_total", "Messages of peers refused: no replica sends them."),
-    ("ringkv_rate_limited_total", "Requests refused since keys are used more often than allowed."),
-    ("ringkv_reads_from_disk_total", "Reads that the block cache could not answer."),
-    ("ringkv_reads_total", "Reads served here, by the way they took."),
+    (
+        "ringkv_peer_messages_dropped_total",
+        "Messages to peers dropped because the queue was full or the peer was unknown.",
+    ),
+    ("ringkv_peer_messages_refused_total", "Invalid peer messages rejected."),
+    ("ringkv_rate_limited_total", "Requests rejected by a rate limit."),
+    ("ringkv_reads_from_disk_total", "Reads that missed the block cache."),
+    ("ringkv_reads_total", "Reads served by this node, by read path."),
     (
         "ringkv_redis_commands_total",
-        "Commands of Redis clients answered, by result: ok, error (of the client) or failed.",
+        "Redis commands completed, by result: ok, error (client error) or failed.",
     ),
     ("ringkv_prefetched_rows_total", "Rows requested from disk in order to apply writes."),
     ("ringkv_prefetches_total", "Times that a partition waited for disk reads to apply writes."),
-    ("ringkv_snapshot_received_bytes_total", "Bytes of copies of partitions received."),
-    ("ringkv_snapshot_sent_bytes_total", "Bytes of copies of partitions sent."),
-    ("ringkv_store_background_errors_total", "Errors of RocksDB in the background."),
+    ("ringkv_snapshot_received_bytes_total", "Snapshot bytes received."),
+    ("ringkv_snapshot_sent_bytes_total", "Snapshot bytes sent."),
+    ("ringkv_store_background_errors_total", "RocksDB background errors."),
     ("ringkv_writes_throttled_total", "Writes rejected by flow control, by limit."),
-    ("ringkv_writes_total", "Writes of clients taken here by the leader of their partition."),
+    ("ringkv_writes_total", "Client writes accepted by partition leaders on this node."),
 ];
 
 /// Names and meanings of gauges.
 const GAUGES: &[(&str, &str)] = &[
-    ("ringkv_copies_running", "Copies of partitions under way, by direction."),
-    ("ringkv_redis_connections", "Open connections of Redis clients."),
-    ("ringkv_refusing_entries", "1 while write pressure keeps the node from taking log entries."),
+    ("ringkv_copies_running", "Snapshot transfers in progress, by direction."),
+    ("ringkv_redis_connections", "Open Redis client connections."),
+    ("ringkv_refusing_entries", "1 while the node rejects log entries because of write pressure."),
     ("ringkv_store_blob_bytes", "Bytes of RocksDB's blob files, which hold large values."),
     ("ringkv_store_blob_garbage_bytes", "Bytes of deleted and overwritten values in blob files."),
     ("ringkv_store_block_cache_bytes", "Bytes in RocksDB's block cache."),
     (
         "ringkv_store_delayed_write_bytes_per_second",
-        "Rate RocksDB slows writes to; 0 if it does not.",
+        "RocksDB's delayed write rate; 0 if writes are not delayed.",
     ),
     ("ringkv_store_file_bytes", "Bytes of RocksDB's live table files, by column family."),
-    ("ringkv_store_keys_estimate", "Keys in RocksDB, estimated, by column family."),
+    ("ringkv_store_keys_estimate", "Estimated number of keys in RocksDB, by column family."),
     ("ringkv_store_level0_files", "Table files in level 0, by column family."),
     ("ringkv_store_memtable_bytes", "Bytes in memtables, by column family."),
-    ("ringkv_store_pending_compaction_bytes", "Bytes that wait for compaction, by column family."),
-    ("ringkv_store_writes_stopped", "1 while RocksDB takes no writes."),
+    ("ringkv_store_pending_compaction_bytes", "Bytes pending compaction, by column family."),
+    ("ringkv_store_writes_stopped", "1 while RocksDB has stopped writes."),
     (
         "ringkv_write_pressure_ratio",
         "Share of a flow control limit in use, by limit; 0 below 0.6, where writes start to slow.",
@@ -63,15 +72,18 @@ const GAUGES: &[(&str, &str)] = &[
 
 /// Names and meanings of distributions.
 const HISTOGRAMS: &[(&str, &str)] = &[
-    ("ringkv_copy_pause_seconds", "Waits of copies while copying was paused, by direction."),
-    ("ringkv_core_events_per_turn", "Events that the core handled in one turn."),
-    ("ringkv_core_turn_seconds", "Time of one turn of the core."),
-    ("ringkv_disk_sync_seconds", "Time of one sync of the write-ahead log."),
+    (
+        "ringkv_copy_pause_seconds",
+        "Times that a snapshot transfer waited because transfers were paused, by direction.",
+    ),
+    ("ringkv_core_events_per_turn", "Events handled per iteration of the core loop."),
+    ("ringkv_core_turn_seconds", "Duration of one iteration of the core loop."),
+    ("ringkv_disk_sync_seconds", "Duration of one sync of the write-ahead log."),
     ("ringkv_peer_messages_per_frame", "Messages sent to a peer in one frame."),
     ("ringkv_peer_requests_per_frame", "Requests sent to a peer in one frame."),
     (
         "ringkv_ring_lookup_duration_seconds",
-        "Time to find the partition of a key in the ring, of one request in 64.",
+        "Time to look up a key's partition in the ring, sampled for 1 in 64 requests.",
     ),
 ];
 

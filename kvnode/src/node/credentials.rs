@@ -37,8 +37,8 @@ pub(super) async fn keep_credentials(
 /// Takes new files into use.
 async fn renew(credentials: &Credentials, alarms: &Alarms) {
     if credentials.is_optional() {
-        let reason = "connections without credentials are taken: once all nodes and clients have some, start the node \
-                      without --tls-optional";
+        let reason = "this node accepts plaintext connections: once all nodes and clients have \
+            credentials, restart it without --tls-optional";
         alarms.set_standing(Standing::TlsOptional, Some(reason.to_owned()));
         tracing::warn!("{reason}");
     }
@@ -65,7 +65,7 @@ async fn renew(credentials: &Credentials, alarms: &Alarms) {
             // The files are replaced one after the other: those of now may not belong together.
             Err(_) if !has_failed && !is_asked => has_failed = true,
             Err(error) => {
-                let reason = format!("the files of before stay in use: {error}");
+                let reason = format!("the previous credentials stay in use: {error}");
                 if alarms.set_standing(Standing::CredentialsUnusable, Some(reason.clone())) {
                     tracing::error!("new credentials cannot be used; {reason}");
                 }
@@ -79,7 +79,7 @@ fn warn_of_expiry(credentials: &Credentials, alarms: &Alarms) {
     let left = credentials.expires_in();
     let days = left.as_secs() / (24 * 3600);
     let reason = (left < EXPIRY_WARNING).then(|| {
-        format!("this node's certificate expires in {days} days: `kvctl credentials renew` makes a new one")
+        format!("this node's certificate expires in {days} days: renew it with `kvctl credentials renew`")
     });
     if alarms.set_standing(Standing::CertificateExpiring, reason.clone())
         && let Some(reason) = reason

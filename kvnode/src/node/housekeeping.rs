@@ -46,7 +46,7 @@ pub(super) async fn watch_disk(disk: Arc<DiskGuard>, database: Database, core: C
                 }
             }
             Ok(Err(error)) if checks.failed((), &error.to_string()) => {
-                tracing::warn!("cannot see how full the disk is: {error}");
+                tracing::warn!("cannot determine the free disk space: {error}");
             }
             Ok(Err(_known)) => {}
             Err(_interrupted) => return,

@@ -351,7 +351,7 @@ async fn a_wiped_node_at_a_known_address_is_refused_and_named() {
     wait_for("the others see that it is another node", async || {
         let trouble = cluster.nodes[0].info().unreachable.get(&lost_id).cloned();
         match trouble {
-            Some(trouble) if trouble.starts_with("another node answers") => Ok(()),
+            Some(trouble) if trouble.starts_with("a different node") => Ok(()),
             other => Err(other),
         }
     })

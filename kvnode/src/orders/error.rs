@@ -20,7 +20,7 @@ pub enum OrderError {
     #[error(transparent)]
     Draft(#[from] DraftRefusal),
     /// No node has this name.
-    #[error("no node is called {name}")]
+    #[error("no node is named {name}")]
     NoSuchNode {
         /// The name.
         name: NodeName,
@@ -33,22 +33,23 @@ pub enum OrderError {
     },
     /// A member is to be replaced, and nobody has registered for that.
     #[error(
-        "{name} is down, and no new {name} has registered: start one with an empty data directory and the \
-         settings of the old one"
+        "{name} is down, and no new {name} has registered: start one with the same settings and \
+         another, empty data directory"
     )]
     NoReplacement {
         /// The name.
         name: NodeName,
     },
     /// Not every node supports a newer feature level.
-    #[error("not all nodes are upgraded; older, or without an answer: {}", listed(nodes))]
+    #[error("not all nodes are upgraded; outdated or not responding: {}", listed(nodes))]
     NotUpgraded {
         /// Those that do not support it, or do not answer.
         nodes: Vec<NodeId>,
     },
     /// Partitions would stop with a node, since others of their nodes are missing.
     #[error(
-        "{partitions} partitions need {name} as long as these nodes are missing: {}. Start them first",
+        "{partitions} partitions need {name} while these nodes are unavailable: {}. Start them \
+         first",
         missing.join(", ")
     )]
     Needed {
@@ -66,15 +67,15 @@ pub enum OrderError {
     #[error("{0}: review the plan again")]
     Stale(String),
     /// A recovery would give up other nodes than those that were reviewed.
-    #[error("the nodes that hold lost majorities are not those that were named, but {gone:?}")]
+    #[error("the nodes to evict differ from those in the request; they are now {gone:?}")]
     OthersGone {
         /// Their names.
         gone: Vec<String>,
     },
     /// A recovery would give up a node that only some others miss.
     #[error(
-        "{node} is still connected to {witness}, and may be taking writes that a recovery would lose: \
-         mend the network, or restart {node} if it hangs"
+        "{node} is still connected to {witness}, and may be accepting writes that a recovery \
+         would lose: fix the network, or restart {node} if it hangs"
     )]
     StillReached {
         /// The node's name.

@@ -46,7 +46,7 @@ impl fmt::Display for Use {
 /// A limit that is used up for the moment.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
-    "keys that begin with `{}` can be {of} {per_second} times per second",
+    "keys with prefix `{}` can be {of} at most {per_second} times per second",
     String::from_utf8_lossy(prefix)
 )]
 pub struct UsedUp {

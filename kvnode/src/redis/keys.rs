@@ -153,7 +153,7 @@ impl<'a> Keys<'a> {
                 Err(_) => {}
             }
             if bytes > BATCH_BYTES_MAX {
-                let text = format!("the values have more than {BATCH_BYTES_MAX} bytes together");
+                let text = format!("the total size of the values exceeds {BATCH_BYTES_MAX} bytes");
                 return Err(Reply::error(text));
             }
         }
@@ -177,8 +177,9 @@ impl<'a> Keys<'a> {
             return Err(Reply::error(format_args!("at most {most} keys can be set together")));
         }
         if writes.iter().map(Write::size).sum::<usize>() > ATOMIC_BYTES_MAX {
-            let text =
-                format!("values that are set together have at most {ATOMIC_BYTES_MAX} bytes");
+            let text = format!(
+                "the total size of values that are set together must be at most {ATOMIC_BYTES_MAX} bytes"
+            );
             return Err(Reply::error(text));
         }
         let outcome = self.write(Command::Batch(writes)).await?;
@@ -193,7 +194,8 @@ impl<'a> Keys<'a> {
         let after = match scan.cursor {
             0 => None,
             cursor => Some(cursors.find(cursor).ok_or_else(|| {
-                let text = "invalid cursor: it is too old, or of another node; begin with 0";
+                let text = "invalid cursor: it has expired or belongs to another node; restart \
+                    the scan with cursor 0";
                 Reply::error(text)
             })?),
         };
@@ -265,8 +267,8 @@ impl<'a> Keys<'a> {
 }
 
 fn nonsense() -> Reply {
-    tracing::error!("a command of a Redis client came back with an outcome that makes no sense");
-    Reply::error("outcome unknown: the command came back with one that makes no sense")
+    tracing::error!("internal error: a Redis command returned an unexpected result");
+    Reply::error("outcome unknown: the command returned an unexpected result")
 }
 
 #[cfg(test)]

@@ -125,7 +125,7 @@ pub async fn serve(listener: TcpListener, app: Arc<App>, stop: watch::Receiver<b
     close.send_replace(true);
     let all_ended = async { while tasks.join_next().await.is_some() {} };
     if timeout(face.app.limits().drain_timeout, all_ended).await.is_err() {
-        tracing::info!("cut off {} connections of Redis clients", tasks.len());
+        tracing::info!("closed {} Redis connections that did not finish in time", tasks.len());
         tasks.shutdown().await;
     }
 }

@@ -19,7 +19,7 @@ pub enum Outcome {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RequestError {
     /// The node knows no cluster yet.
-    #[error("the cluster is not initialised")]
+    #[error("the cluster is not initialized")]
     NotInitialised,
     /// The request was to be executed here or not at all, and another node leads.
     #[error("this node does not lead partition {partition}")]
@@ -34,13 +34,13 @@ pub enum RequestError {
         epoch: Epoch,
     },
     /// No leader with a quorum could be found before the deadline.
-    #[error("partition {partition} has no leader that can be reached")]
+    #[error("partition {partition} has no reachable leader")]
     NoLeader {
         /// The key's partition.
         partition: PartitionId,
     },
     /// Group 0, which decides about members, plans and settings, has no leader with a quorum.
-    #[error("no majority of the nodes that manage the cluster can be reached")]
+    #[error("cannot reach a majority of the membership service")]
     NoClusterLeader,
     /// A queue is full.
     #[error("the node is overloaded")]
@@ -49,16 +49,16 @@ pub enum RequestError {
     #[error("writes are arriving faster than the nodes can store them: {0}")]
     Throttled(kvcore::flow::Limit),
     /// The deadline passed, or the leader or the connection to it was lost, with the write on its way.
-    #[error("the outcome of the write cannot be known")]
+    #[error("the outcome of the write is unknown")]
     OutcomeUnknown,
     /// The key is empty or too long.
-    #[error("the key has {bytes} bytes, which is not within 1..={}", Limits::KEY_BYTES_MAX)]
+    #[error("the key is {bytes} bytes long; it must be 1 to {} bytes", Limits::KEY_BYTES_MAX)]
     KeyLength {
         /// Its length.
         bytes: usize,
     },
     /// The value is larger than this node takes.
-    #[error("the value has {bytes} bytes, more than the limit of {bytes_max}")]
+    #[error("the value is {bytes} bytes, more than the limit of {bytes_max}")]
     ValueTooLarge {
         /// Its length.
         bytes: usize,
@@ -67,7 +67,7 @@ pub enum RequestError {
     },
     /// Operations that take effect together would write too much.
     #[error(
-        "the values that the batch extends or touches have more than {} bytes together",
+        "the total size of the values that the batch appends to or touches exceeds {} bytes",
         Limits::BATCH_REWRITTEN_BYTES_MAX
     )]
     BatchTooLarge,
@@ -76,7 +76,7 @@ pub enum RequestError {
     RateLimited(#[from] UsedUp),
     /// The content type is too long.
     #[error(
-        "the content type has {bytes} bytes, more than the limit of {}",
+        "the content type is {bytes} bytes, more than the limit of {}",
         Limits::CONTENT_TYPE_BYTES_MAX
     )]
     ContentTypeTooLong {
@@ -84,7 +84,7 @@ pub enum RequestError {
         bytes: usize,
     },
     /// The disk of the node that should execute the request has no room.
-    #[error("the disk has no room for more")]
+    #[error("not enough free disk space")]
     DiskFull,
     /// The cluster takes no writes for now.
     #[error("the cluster is read-only{}", ending(*until_ms))]
@@ -93,7 +93,7 @@ pub enum RequestError {
         until_ms: u64,
     },
     /// The local store could not be read.
-    #[error("the store could not be read: {reason}")]
+    #[error("cannot read from the store: {reason}")]
     Storage {
         /// The store's own words.
         reason: String,

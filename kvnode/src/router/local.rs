@@ -381,7 +381,10 @@ impl LocalStore {
 
     /// Replaces the data here of these partitions by that of other nodes.
     pub async fn replace_data(&self, partitions: Vec<PartitionId>) {
-        tracing::warn!("data of {} partitions is replaced, as ordered", partitions.len());
+        tracing::warn!(
+            "replacing the replicas of {} partitions at an operator's request",
+            partitions.len()
+        );
         // The replica of group 0 is replaced only if it was set aside.
         for group in partitions.into_iter().map(GroupId::of_partition).chain([GroupId::CLUSTER]) {
             self.core.deliver(Event::ReplaceData { group }).await;

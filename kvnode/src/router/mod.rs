@@ -320,6 +320,6 @@ impl Router {
 fn describe(group: GroupId) -> String {
     match group.partition() {
         Some(partition) => format!("partition {partition}"),
-        None => "the cluster's own group".to_owned(),
+        None => "the membership service".to_owned(),
     }
 }

@@ -20,7 +20,7 @@ impl Router {
     /// The reasons why it cannot.
     pub fn ready(&self) -> Result<(), Vec<String>> {
         let Some(view) = self.view() else {
-            return Err(vec!["the cluster is not initialised".to_owned()]);
+            return Err(vec!["the cluster is not initialized".to_owned()]);
         };
         let (here, failing) = (self.node.id(), self.peers.failing_for());
         let fails = |node: NodeId| failing.get(&node).map(|time| *time >= OUT_OF_REACH_AFTER);
@@ -35,7 +35,7 @@ impl Router {
             2 * members.iter().filter(|member| is_in_reach(member.node)).count() > members.len()
         };
         if !view.state.groups().any(has_majority) {
-            return Err(vec!["no partition has a majority in reach".to_owned()]);
+            return Err(vec!["no partition has a reachable majority".to_owned()]);
         }
         let should_serve = |group: &GroupId| {
             view.state.members(*group).iter().any(|member| member.node == here)
@@ -46,9 +46,9 @@ impl Router {
             .get(group)
             .filter(|known| known.replica.is_some())
         {
-            None => Some(format!("{} has no replica here yet", describe(group))),
+            None => Some(format!("{} has no replica on this node yet", describe(group))),
             Some(known) if known.leader.is_none() => {
-                Some(format!("{} knows no leader", describe(group)))
+                Some(format!("{} has no known leader", describe(group)))
             }
             Some(_) => None,
         });

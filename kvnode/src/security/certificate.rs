@@ -32,7 +32,7 @@ pub struct Certificate {
 
 /// Why bytes are no certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("it is no certificate that can be read")]
+#[error("not a valid certificate")]
 pub struct Unreadable;
 
 impl Certificate {

@@ -37,7 +37,7 @@ pub enum CredentialsError {
         reason: io::Error,
     },
     /// Everybody on this machine can read the key.
-    #[error("{} can be read by everybody on this machine: `chmod o= {}`", file.display(), file.display())]
+    #[error("{} is readable by all users: run `chmod o= {}`", file.display(), file.display())]
     OpenToAll {
         /// The file.
         file: PathBuf,
@@ -52,14 +52,14 @@ pub enum CredentialsError {
     },
     /// No authority in it is one that the node trusts.
     #[error(
-        "{} has none of the authorities that this node trusts: is it another cluster's?", file.display()
+        "{} contains none of the CAs that this node trusts: check that it belongs to this cluster", file.display()
     )]
     OtherCluster {
         /// The file.
         file: PathBuf,
     },
     /// The certificate was made for another node.
-    #[error("{} is the certificate of {found}, and this node is named {expected}", file.display())]
+    #[error("{} is the certificate of {found}, but this node is named {expected}", file.display())]
     OtherNode {
         /// The file.
         file: PathBuf,

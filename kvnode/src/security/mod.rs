@@ -163,9 +163,9 @@ impl Credentials {
         if !is_encrypted(&stream).await? {
             return match self.is_optional() {
                 true => Ok((Stream::Plain(stream), None)),
-                false => {
-                    Err(io::Error::other("it is not encrypted: start the node with --credentials"))
-                }
+                false => Err(io::Error::other(
+                    "the connection is not encrypted: start the node with --credentials",
+                )),
             };
         }
         let acceptor = self.shared.loaded.load().for_nodes.clone();
@@ -204,7 +204,9 @@ fn holder_of(stream: &TlsStream<TcpStream>) -> Option<Holder> {
 fn node_at(stream: TlsStream<TcpStream>) -> io::Result<(Stream, Option<NodeName>)> {
     match holder_of(&stream) {
         Some(Holder::Node(name)) => Ok((Stream::Encrypted(Box::new(stream)), Some(name))),
-        Some(Holder::Operator) | None => Err(io::Error::other("its certificate is no node's")),
+        Some(Holder::Operator) | None => {
+            Err(io::Error::other("the peer's certificate is not a node certificate"))
+        }
     }
 }
 
@@ -227,11 +229,11 @@ impl Loaded {
                 .map_err(|error| unusable(AUTHORITIES, error.to_string()))?;
         }
         if roots.is_empty() {
-            return Err(unusable(AUTHORITIES, "it has no certificate".to_owned()));
+            return Err(unusable(AUTHORITIES, "the peer presented no certificate".to_owned()));
         }
         let chain = certificates(&contents.certificate).map_err(|it| unusable(CERTIFICATE, it))?;
         let Some((own, between)) = chain.split_first() else {
-            return Err(unusable(CERTIFICATE, "it has no certificate".to_owned()));
+            return Err(unusable(CERTIFICATE, "the peer presented no certificate".to_owned()));
         };
         let certificate =
             Certificate::parse(own).map_err(|error| unusable(CERTIFICATE, error.to_string()))?;
@@ -239,7 +241,7 @@ impl Loaded {
             let found = match certificate.holder {
                 Some(Holder::Node(name)) => name.to_string(),
                 Some(Holder::Operator) => "an operator".to_owned(),
-                None => "nobody known".to_owned(),
+                None => "an unknown subject".to_owned(),
             };
             let file = directory.join(CERTIFICATE);
             return Err(CredentialsError::OtherNode { file, found, expected: node.clone() });
@@ -251,7 +253,7 @@ impl Loaded {
         let fails = |error: &dyn std::fmt::Display| unusable(CERTIFICATE, error.to_string());
         let with_key = |error: rustls::Error| match error {
             rustls::Error::InconsistentKeys(_) => {
-                unusable(KEY, format!("it is not the key of {CERTIFICATE}"))
+                unusable(KEY, format!("the private key does not match {CERTIFICATE}"))
             }
             other => fails(&other),
         };
@@ -286,7 +288,7 @@ impl Loaded {
             Some(text) => {
                 let parsed = parse_fingerprint(text);
                 let parsed = parsed
-                    .ok_or_else(|| unusable(FIRST_TOKEN, "it is no fingerprint".to_owned()))?;
+                    .ok_or_else(|| unusable(FIRST_TOKEN, "not a valid fingerprint".to_owned()))?;
                 Some((AccessTokenId(parsed.0), parsed.1))
             }
         };
@@ -327,7 +329,7 @@ fn to_nodes(
 fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>();
     // The library's own words show the bytes.
-    certificates.map_err(|_| "it is not a whole PEM file".to_owned())
+    certificates.map_err(|_| "not a complete PEM file".to_owned())
 }
 
 /// Why a node's own certificate would be refused by others.
@@ -337,9 +339,12 @@ fn of_own(error: &rustls::Error, certificate: &Certificate) -> String {
         return "the certificate has expired: renew it with `kvctl credentials renew`".to_owned();
     }
     if certificate.begins_s > now_s {
-        return "the certificate is not valid yet: is the clock right?".to_owned();
+        return "the certificate is not valid yet: check the system clock".to_owned();
     }
-    format!("others would refuse it: {error}; does {AUTHORITIES} have its authority?")
+    format!(
+        "other nodes would reject the certificate: {error}; check that {AUTHORITIES} contains its \
+         CA"
+    )
 }
 
 fn now_s() -> i64 {

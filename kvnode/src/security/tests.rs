@@ -66,11 +66,11 @@ fn credentials_that_cannot_be_used_are_refused_and_the_file_is_named() {
 
     let files = authority.files_of("n1");
     fs::set_permissions(files.join(KEY), fs::Permissions::from_mode(0o644)).unwrap();
-    assert!(load(files, "n1").contains("node.key can be read by everybody"));
+    assert!(load(files, "n1").contains("node.key is readable by all users"));
 
     let files = authority.files_of("n1");
     fs::write(files.join(AUTHORITIES), Authority::new().certificate).unwrap();
-    assert!(load(files, "n1").contains("does ca.crt have its authority?"));
+    assert!(load(files, "n1").contains("check that ca.crt contains its CA"));
 
     let files = authority.files_of("n1");
     fs::write(files.join(KEY), authority.issue("ringkv://node/n1").1).unwrap();
@@ -107,7 +107,7 @@ fn an_authority_is_followed_by_one_that_was_trusted_beside_it() {
     };
     take(&new);
     let refused = credentials.renew().unwrap_err().to_string();
-    assert!(refused.contains("is it another cluster's?"), "{refused}");
+    assert!(refused.contains("check that it belongs to this cluster"), "{refused}");
 
     take(&old);
     fs::write(files.join(AUTHORITIES), format!("{}{}", old.certificate, new.certificate)).unwrap();

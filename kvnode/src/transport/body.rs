@@ -44,25 +44,25 @@ const TAG_OUTLINE: u8 = 16;
 #[derive(Debug, Error)]
 pub enum BodyError {
     /// The body ends within an item.
-    #[error("the body ends within an item")]
+    #[error("the frame body is truncated")]
     Truncated,
     /// A kind of message that this version does not know.
-    #[error("messages with tag {tag} are not known")]
+    #[error("unknown message tag {tag}")]
     UnknownTag {
         /// The tag found.
         tag: u8,
     },
     /// More items than a frame may hold.
-    #[error("the body holds more items than a frame may")]
+    #[error("the frame body has too many items")]
     TooMany,
     /// A value does not decode.
-    #[error("a value does not decode")]
+    #[error("cannot decode a value")]
     Value(#[from] DecodeError),
     /// A Raft message does not decode.
-    #[error("a Raft message does not decode")]
+    #[error("cannot decode a Raft message")]
     Raft(#[from] ProtobufError),
     /// The bytes are not of raft's schema.
-    #[error("a Raft message uses a wire type that raft does not")]
+    #[error("a Raft message uses an unsupported wire type")]
     Wire,
 }
 

@@ -37,10 +37,10 @@ pub enum CallError {
     #[error("the request was not sent: {0}")]
     NotSent(NotSent),
     /// The connection ended after the request was sent: its outcome is unknown.
-    #[error("the connection ended before the answer came")]
+    #[error("the connection closed before the response arrived")]
     Lost,
     /// The deadline passed after the request was sent: its outcome is unknown.
-    #[error("the answer did not come in time")]
+    #[error("timed out waiting for the response")]
     Deadline,
 }
 
@@ -48,19 +48,19 @@ pub enum CallError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum NotSent {
     /// The node is not in the directory.
-    #[error("the node is not in the directory")]
+    #[error("the node is not registered in the cluster")]
     UnknownNode,
     /// There is no connection to the node now.
     #[error("the node cannot be reached")]
     Unreachable,
     /// Too many requests wait for the node.
-    #[error("too many requests wait for the node")]
+    #[error("too many requests are queued for the node")]
     Overloaded,
     /// The deadline passed while the request waited.
-    #[error("the deadline passed while the request waited")]
+    #[error("the deadline passed while the request was queued")]
     Expired,
     /// The request is longer than a frame may be.
-    #[error("the request is too long")]
+    #[error("the request is too large")]
     TooLong,
 }
 

@@ -131,37 +131,37 @@ pub struct Frame {
 #[derive(Debug, Error)]
 pub enum FrameError {
     /// The connection broke.
-    #[error("the connection broke")]
+    #[error("connection lost")]
     Io(#[from] std::io::Error),
     /// The rest of a frame did not come.
-    #[error("the rest of a frame did not come")]
+    #[error("timed out reading a frame")]
     Stalled,
     /// The connection ended within a frame.
-    #[error("the connection ended within a frame")]
+    #[error("the connection closed in the middle of a frame")]
     Truncated,
     /// The bytes do not begin a frame.
-    #[error("the bytes do not begin a frame of this protocol")]
+    #[error("the data is not a frame of the ringkv peer protocol")]
     NotAFrame,
     /// They begin an encrypted connection.
-    #[error("the sender encrypts its connections: start this node with --credentials")]
+    #[error("the peer uses TLS: start this node with --credentials")]
     Encrypted,
     /// The sender's cluster runs at a feature level that is newer than this program.
-    #[error("{0}; start this node with a newer version")]
+    #[error("{0}; upgrade this node")]
     Level(#[from] UnsupportedLevel),
     /// A kind that this version does not know.
-    #[error("frames of kind {number} are not known")]
+    #[error("unknown frame kind {number}")]
     UnknownKind {
         /// The number found.
         number: u8,
     },
     /// The body is longer than its kind may be.
-    #[error("a body of {bytes} bytes is too long")]
+    #[error("a frame body of {bytes} bytes exceeds the limit")]
     TooLong {
         /// The length found.
         bytes: usize,
     },
     /// The checksum is wrong.
-    #[error("the checksum is wrong")]
+    #[error("checksum mismatch")]
     Checksum,
 }
 

@@ -76,10 +76,10 @@ pub enum HelloRefusal {
         theirs: ClusterId,
     },
     /// Messages pass only between nodes of a cluster, and one of these is in none yet.
-    #[error("messages pass only between nodes that belong to a cluster")]
+    #[error("both nodes must belong to a cluster to exchange messages")]
     NoCluster,
     /// Another node than the one meant listens at the address.
-    #[error("it is another node, with a data directory of its own")]
+    #[error("it is a different node, with its own data directory")]
     OtherNode {
         /// The node meant.
         expected: NodeId,
@@ -87,7 +87,7 @@ pub enum HelloRefusal {
         found: NodeId,
     },
     /// The directory knows another node at the dialling node's address.
-    #[error("its directory has another node at {address}")]
+    #[error("it has a different node registered at {address}")]
     AddressOfAnother {
         /// The dialling node's address.
         address: String,
@@ -108,7 +108,7 @@ pub enum ConnectError {
         source: std::io::Error,
     },
     /// Nobody answered in time.
-    #[error("{address} does not answer")]
+    #[error("{address} is not responding")]
     Silent {
         /// The address.
         address: String,
@@ -122,7 +122,7 @@ pub enum ConnectError {
         reason: String,
     },
     /// What answered does not speak the protocol.
-    #[error("{address} does not complete the handshake: {source}")]
+    #[error("handshake with {address} failed: {source}")]
     Protocol {
         /// The address.
         address: String,
@@ -130,7 +130,7 @@ pub enum ConnectError {
         source: FrameError,
     },
     /// The other end refused.
-    #[error("{address} refuses the connection: {refusal}")]
+    #[error("{address} rejected the connection: {refusal}")]
     Refused {
         /// The address.
         address: String,
@@ -138,7 +138,7 @@ pub enum ConnectError {
         refusal: HelloRefusal,
     },
     /// Another node answers at the address, as after its disk was wiped.
-    #[error("another node answers at {address}, with a data directory of its own")]
+    #[error("a different node, with its own data directory, is listening at {address}")]
     OtherNode {
         /// The address.
         address: String,
@@ -166,7 +166,7 @@ pub enum ConnectError {
         source: NotMet,
     },
     /// The node is not in the directory.
-    #[error("node {node} is not in the directory")]
+    #[error("node {node} is not registered in the cluster")]
     UnknownNode {
         /// The node.
         node: NodeId,
@@ -292,7 +292,7 @@ async fn connect(address: &str) -> Result<TcpStream, ConnectError> {
     let unreachable = |source| ConnectError::Unreachable { address: address.to_owned(), source };
     if address.contains(FORGOTTEN_DOMAIN) {
         return Err(unreachable(std::io::Error::other(
-            "its new address is not known; name it in --seeds",
+            "the node's new address is unknown: add it to --seeds",
         )));
     }
     let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address))
@@ -312,14 +312,12 @@ pub(super) fn check_name(
 ) -> Result<(), String> {
     let Some(certified) = certified else { return Ok(()) };
     if certified != name {
-        return Err(format!(
-            "the certificate of {certified} was shown by a node that calls itself {name}"
-        ));
+        return Err(format!("the certificate of {certified} was presented by a node named {name}"));
     }
     let known = |view: Option<&View>| Some(view?.node(node)?.registration.name.clone());
     match local.view().with(known) {
         Some(known) if known != *certified => {
-            Err(format!("the certificate of {certified} was shown by {known}"))
+            Err(format!("the certificate of {certified} was presented by {known}"))
         }
         Some(_) | None => Ok(()),
     }

@@ -120,7 +120,7 @@ impl Link {
         if is_ordinary || !self.breaches.failed(channel, &error.to_string()) {
             tracing::debug!(%node, channel, %error, "connection ended");
         } else {
-            tracing::warn!(%node, channel, "node does not keep to the protocol: {error}");
+            tracing::warn!(%node, channel, "node violated the peer protocol: {error}");
         }
     }
 }

@@ -91,9 +91,9 @@ impl Drop for Listener {
 /// Why a connection was closed.
 #[derive(Debug, Error)]
 enum Closed {
-    #[error("no greeting came in time")]
+    #[error("timed out waiting for the handshake")]
     NoGreeting,
-    #[error("it does not prove to be a node of this cluster: {0}")]
+    #[error("the peer did not authenticate as a node of this cluster: {0}")]
     Untrusted(String),
     #[error("{0}")]
     Frame(#[from] FrameError),
@@ -101,13 +101,13 @@ enum Closed {
     Body(#[from] BodyError),
     #[error("{0}")]
     NotMet(#[from] NotMet),
-    #[error("refused: {0}")]
+    #[error("rejected: {0}")]
     Refused(HelloRefusal),
-    #[error("a frame came from another node than the one that greeted")]
+    #[error("a frame's sender does not match the handshake")]
     OtherSender,
     #[error("a frame came from another cluster")]
     OtherCluster,
-    #[error("a frame of kind {0:?} came on a connection that is not for them")]
+    #[error("unexpected frame of kind {0:?} on this connection")]
     Misplaced(FrameKind),
     #[error("node {0}: {1}")]
     Of(NodeName, Box<Closed>),
@@ -176,7 +176,7 @@ async fn accept(socket: TcpListener, local: LocalNode, service: Arc<dyn PeerServ
                 }
                 Err(error) => {
                     if accepts.failed((), &error.to_string()) {
-                        tracing::warn!("no connection of a node can be accepted: {error}");
+                        tracing::warn!("cannot accept peer connections: {error}");
                     }
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }

@@ -119,7 +119,7 @@ impl OutboxTask {
                         self.messages_per_frame.record(count as f64);
                     }
                     Err(error) => {
-                        tracing::error!(%error, "a message is too long for a frame and was dropped");
+                        tracing::error!(%error, "dropped a message that exceeds the frame size limit");
                         self.dropped.increment(1);
                     }
                 }

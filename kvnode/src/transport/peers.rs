@@ -71,7 +71,7 @@ pub enum AddressCallError {
         source: FrameError,
     },
     /// The answer is one that this version does not understand.
-    #[error("the answer of {address} is not understood: {source}")]
+    #[error("invalid response from {address}: {source}")]
     Unreadable {
         /// The address.
         address: String,
@@ -79,7 +79,7 @@ pub enum AddressCallError {
         source: DecodeError,
     },
     /// The answer did not come in time.
-    #[error("{address} did not answer in time")]
+    #[error("{address} did not respond in time")]
     Deadline {
         /// The address.
         address: String,

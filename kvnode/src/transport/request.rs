@@ -214,7 +214,7 @@ pub struct Identity {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
 pub enum PeerRefusal {
     /// It knows no cluster yet.
-    #[error("the node knows no cluster yet")]
+    #[error("the node does not belong to a cluster yet")]
     NotInitialised,
     /// It does not lead the group.
     #[error("the node does not lead the group")]
@@ -234,10 +234,10 @@ pub enum PeerRefusal {
     #[error("the node is overloaded")]
     Overloaded,
     /// Another leader's entry took the command's place.
-    #[error("another leader's entry took the place of the command")]
+    #[error("the command was overwritten by another leader's entry")]
     Overwritten,
     /// The command was proposed, and what became of it cannot be known.
-    #[error("the outcome cannot be known")]
+    #[error("the outcome is unknown")]
     OutcomeUnknown,
     /// The deadline had passed when the request arrived.
     #[error("the deadline had passed when the request arrived")]
@@ -249,13 +249,13 @@ pub enum PeerRefusal {
         cluster: ClusterId,
     },
     /// The founding is not one that it can accept.
-    #[error("the founding is not acceptable: {reason}")]
+    #[error("invalid bootstrap request: {reason}")]
     BadFounding {
         /// Why.
         reason: String,
     },
     /// Group 0 refused the command.
-    #[error("the cluster refused: {0}")]
+    #[error("the cluster rejected the request: {0}")]
     Cluster(ClusterRefusal),
     /// It does not have the snapshot, or not this piece.
     #[error("the node does not have the snapshot")]
@@ -264,7 +264,7 @@ pub enum PeerRefusal {
     #[error("a part of the request exceeds a limit of the node")]
     OutOfLimits,
     /// Its disk has no room.
-    #[error("the node's disk has no room")]
+    #[error("the node's disk is full")]
     DiskFull,
     /// Its store could not be read or written.
     #[error("the node's store failed: {reason}")]
@@ -273,16 +273,16 @@ pub enum PeerRefusal {
         reason: String,
     },
     /// It does not understand the request.
-    #[error("the node does not understand the request")]
+    #[error("the node does not support the request")]
     Malformed,
     /// It is about to stop.
     #[error("the node is shutting down")]
     ShuttingDown,
     /// The state of the group does not allow it now; it may soon.
-    #[error("the state of the group does not allow it now")]
+    #[error("the group's current state does not allow the request")]
     NotNow,
     /// Its budget for copies is used up for the moment, or copies are paused: ask again.
-    #[error("the node's budget for copies is used up for the moment")]
+    #[error("the node's transfer limit is reached")]
     CopyBudget,
     /// The partition takes no writes for now. On the wire this is the command's outcome.
     #[error("the partition is read-only")]

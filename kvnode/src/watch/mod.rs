@@ -40,10 +40,10 @@ const PAUSE: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum WatchError {
     /// The token is for other keys.
-    #[error("the token is for another prefix")]
+    #[error("the resume token is for another prefix")]
     OtherKeys,
     /// Not all that happened since the token is known any more. Here is one for what happens from now on.
-    #[error("not all that happened since the token is known any more")]
+    #[error("the resume token has expired")]
     TooOld {
         /// The token.
         now: String,

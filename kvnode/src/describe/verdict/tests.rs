@@ -64,13 +64,13 @@ fn each_situation_has_its_sentences_and_each_dead_node_its_alarm() {
     let (now, at_risk, next, alarms) = said(&[4]);
     assert_eq!(now, "all N partitions; n4 (z1) is down");
     assert_eq!(at_risk, "up to N partitions if n2, n3, n5 or n6 fails; N if zone z2 or z3");
-    let lost = "restart n4; if its disk is lost, start it with an empty one, then \
-                `kvctl replace n4 --now`";
+    let lost = "restart n4; if its disk is lost, start it with another, empty data directory, \
+        then `kvctl replace n4 --now`";
     assert_eq!((next.as_deref(), alarms), (Some(lost), 1));
 
     let (now, at_risk, next, alarms) = said(&[2, 4]);
     assert_eq!(now, "N of N partitions have no leader: n4 (z1) and n2 (z2) are down");
-    assert_eq!(at_risk, "the data of N partitions: another failure may destroy its last copy");
+    assert_eq!(at_risk, "the data of N partitions: another failure may destroy the last replica");
     let restart = "restart n4 and n2; if their disks are lost, `kvctl recover`";
     assert_eq!((next.as_deref(), alarms), (Some(restart), 2));
 
@@ -166,7 +166,7 @@ fn without_a_leader_of_the_cluster_state_membership_cannot_change() {
     let status = status(&view, &reports(&view, &[1, 4]));
     assert!(!status.availability.can_change_membership && !status.availability.is_full);
     let now = &status.availability.now;
-    assert!(now.starts_with("changes of membership; all 64 partitions are served; n"), "{now}");
+    assert!(now.starts_with("membership changes; all 64 partitions are served; n"), "{now}");
     assert_eq!(status.group0.leader, None);
 }
 
@@ -179,7 +179,7 @@ fn partitions_with_a_majority_elect_a_leader_and_are_never_more_than_there_are()
     }
     let at_first = status(&view, &early).availability;
     assert_eq!(at_first.now, "64 of 64 partitions are electing a leader");
-    assert_eq!(at_first.at_risk, "not known until leaders are elected");
+    assert_eq!(at_first.at_risk, "unknown until leaders are elected");
     let mut reports = reports(&view, &[]);
     let of = |reports: &Reports| status(&view, reports).availability;
     for report in reports.values_mut() {

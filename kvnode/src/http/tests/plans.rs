@@ -209,7 +209,7 @@ async fn what_is_staged_is_shown_with_its_price_and_forgotten_on_request() {
     assert_eq!(node("n1")["bytes_after"], 8 << 20);
     assert_eq!(node("n4")["disk"], Value::Null);
     assert_eq!(preview["after"]["survives_zone_loss"], true);
-    assert!(preview["risks"][0].as_str().unwrap().contains("may fail without"), "{preview}");
+    assert!(preview["risks"][0].as_str().unwrap().contains("can fail without"), "{preview}");
     operator.fake().reports.lock().unwrap().clear();
     let status = operator.get("/v1/admin/status").await;
     assert_eq!(status["staged"], draft["changes"]);
@@ -258,7 +258,7 @@ async fn a_change_that_breaks_a_rule_is_refused_by_its_name_and_not_staged() {
     // Its copies are lost already, so that nothing is lowered by giving it up.
     let draft = operator.stage(json!([{ "change": "remove", "node": "n2" }])).await;
     let risk = draft["preview"]["risks"][0].as_str().unwrap();
-    assert_eq!(risk, "if n1 or n3 fails, up to 16 partitions stop until it is back");
+    assert_eq!(risk, "if n1 or n3 fails, up to 16 partitions are unavailable until it returns");
 }
 
 #[tokio::test]
@@ -445,11 +445,11 @@ async fn a_grace_is_told_with_its_end_and_a_plan_that_gives_up_a_node_has_none()
     operator.join_n4().await;
     operator.serve().await;
     // It was published in 2023, and old copies are kept for an hour.
-    assert!(hint().await.contains("being finished"), "{}", hint().await);
+    assert!(hint().await.contains("is finishing"), "{}", hint().await);
     let century_ms = 3_153_600_000_000_u64;
     operator.post("/v1/admin/settings", json!({ "grace_ms": century_ms })).await;
-    let want = "none; old copies are kept until 2123-10-21T22:13:23Z (`kvctl migrate end-grace` deletes \
-                them, `kvctl migrate rollback` returns to the previous ring)";
+    let want = "none; old replicas are kept until 2123-10-21T22:13:23Z (`kvctl migrate end-grace` \
+        deletes them, `kvctl migrate rollback` returns to the previous ring)";
     assert_eq!(hint().await, json!(want).to_string());
     assert!(why().await["plan"]["command"].to_string().contains("rollback"), "{}", why().await);
 

@@ -104,17 +104,21 @@ async fn wrong_input_is_refused_and_changes_nothing() {
         ("POST /v1/kv/a?op=incr&ttl=keep", "", "a number of seconds"),
         ("POST /v1/kv/a?op=append&ttl=5", "", "`ttl` does not apply"),
         ("POST /v1/kv/a?op=touch&by=5&ttl=5", "", "`by` does not apply"),
-        ("POST /v1/kv/a?op=touch", "", "`touch` needs the parameter `ttl`"),
+        ("POST /v1/kv/a?op=touch", "", "`touch` requires the `ttl` parameter"),
         ("POST /v1/kv/a?op=touch&ttl=keep", "", "or `none`"),
         ("PUT /v1/kv/a", "Idempotency-Key: \r\n", "1 to 64 visible ASCII characters"),
         ("PUT /v1/kv/a", "Idempotency-Key: a b\r\n", "1 to 64 visible ASCII characters"),
         ("PUT /v1/kv/a", &long, "1 to 64 visible ASCII characters"),
-        ("PUT /v1/kv/a", "Idempotency-Key: a\r\nIdempotency-Key: b\r\n", "cannot be understood"),
-        ("PUT /v1/kv/a", "KV-Idempotency-Window: 5\r\n", "needs an `idempotency-key`"),
+        (
+            "PUT /v1/kv/a",
+            "Idempotency-Key: a\r\nIdempotency-Key: b\r\n",
+            "invalid `idempotency-key` header",
+        ),
+        ("PUT /v1/kv/a", "KV-Idempotency-Window: 5\r\n", "requires an `idempotency-key`"),
         (
             "PUT /v1/kv/a",
             "Idempotency-Key: a\r\nKV-Idempotency-Window: 0\r\n",
-            "a number of seconds from 1 to 86400",
+            "between 1 and 86400 seconds",
         ),
     ];
     for (line, headers, said) in rows {
@@ -192,7 +196,7 @@ async fn an_atomic_batch_changes_all_or_nothing() {
     let (status, refused) =
         batch(&mut connection, "", &json!({"atomic": true, "ops": [twice, twice]})).await;
     assert_eq!((status, &refused["etag"]), (412, &Value::Null), "{refused}");
-    assert_eq!(refused["detail"], "operation 1: an operation before it writes the key");
+    assert_eq!(refused["detail"], "operation 1: an earlier operation in the batch writes the key");
 
     let apart = json!({"atomic": true, "ops": [
         {"op": "delete", "key": "{u}/order"}, {"op": "delete", "key": "{v}/order"},
@@ -286,21 +290,24 @@ async fn a_wrong_batch_is_refused_as_a_whole() {
     let rows = [
         (json!({"op": "put", "key": "a"}), "operation 1: `value` or `value_b64` is missing"),
         (json!({"op": "put", "value": "v"}), "`key` or `key_b64` is missing"),
-        (json!({"op": "put", "key": "", "value": "v"}), "a key has 1 to 4096 bytes"),
-        (json!({"op": "put", "key": "a", "key_b64": "YQ", "value": "v"}), "exclude each other"),
-        (json!({"op": "get", "key_b64": "*"}), "`key_b64` is no base64"),
+        (json!({"op": "put", "key": "", "value": "v"}), "a key must be 1 to 4096 bytes"),
+        (json!({"op": "put", "key": "a", "key_b64": "YQ", "value": "v"}), "mutually exclusive"),
+        (json!({"op": "get", "key_b64": "*"}), "`key_b64` is not valid base64"),
         (json!({"op": "get", "key": "a", "value": "v"}), "`value` does not apply"),
         (json!({"op": "get", "key": "a", "if_match": 1}), "`if_match` does not apply"),
-        (json!({"op": "touch", "key": "a"}), "`touch` needs `ttl`"),
+        (json!({"op": "touch", "key": "a"}), "`touch` requires `ttl`"),
         (json!({"op": "touch", "key": "a", "ttl": 0}), "a number of seconds"),
         (json!({"op": "touch", "key": "a", "ttl": true}), "a number of seconds, \"keep\" or"),
         (json!({"op": "get", "key": "a", "if_match": [1]}), "a version is a number, an ETag or"),
         (json!({"op": "incr", "key": "a", "by": 1.5}), "`ops[1].by`: invalid type"),
-        (json!({"op": "delete", "key": "a", "if_match": "x"}), "`if_match` is a number, an ETag"),
+        (
+            json!({"op": "delete", "key": "a", "if_match": "x"}),
+            "`if_match` must be a version number",
+        ),
         (json!({"op": "fly", "key": "a"}), "unknown variant"),
         (
             json!({"op": "put", "key": "a", "value": "v", "content_type": "é"}),
-            "`content_type` is no media type",
+            "`content_type` is not a valid media type",
         ),
         (json!({"op": "get", "key": "a", "speed": 9}), "unknown field"),
     ];

@@ -111,7 +111,7 @@ fn the_founders_tell_of_the_founding_and_a_later_node_does_not() {
     let state = Story::new().state;
     assert_eq!(
         founded(&state, id(1)).unwrap().to_string(),
-        "INFO cluster founded: nodes 3, zones 3, partitions 16, copies of each 3 epoch=1"
+        "INFO cluster bootstrapped: nodes 3, zones 3, partitions 16, replication factor 3 epoch=1"
     );
     assert_eq!(founded(&state, id(4)), None);
 }
@@ -140,18 +140,18 @@ fn a_join_is_told_from_the_registration_to_the_last_copy_destroyed() {
     let base_epoch = story.state.epoch();
     assert_eq!(
         story.give(ClusterCommand::Publish { plan: PLAN, base_epoch, at_ms: 7_000 }),
-        ["INFO epoch published: its ring is in force epoch=2 plan=1"]
+        ["INFO new ring published epoch=2 plan=1"]
     );
     assert_eq!(
         story.advance(Step::Swapping, &Advance::to(Transition::Swapped)),
-        ["INFO new owners serve: all moves have swapped plan=1"]
+        ["INFO new owners are serving: all moves have switched over plan=1"]
     );
     assert_eq!(progress(&story.state), None, "the grace is quiet");
     let after_swap = Some(Gate { index: LogIndex(30), digest: 1 });
     let retire = Advance { after_swap, ..Advance::to(Transition::Retire) };
     assert_eq!(
         story.advance(Step::Serving, &retire),
-        ["INFO grace is over: old copies are destroyed plan=1"]
+        ["INFO grace period ended: deleting old replicas plan=1"]
     );
     assert_eq!(story.advance(Step::Retiring, &Advance::to(Transition::Retired)), NOTHING);
     let signals = Signals::default();
@@ -213,6 +213,6 @@ fn settings_are_told_with_both_values() {
     let change = SettingsChange { copy_bytes_per_second: Some(0), ..SettingsChange::default() };
     assert_eq!(
         story.give(ClusterCommand::Configure(change)),
-        ["INFO settings changed: copy bytes per second 33554432 -> 0"]
+        ["INFO settings changed: transfer bytes per second 33554432 -> 0"]
     );
 }

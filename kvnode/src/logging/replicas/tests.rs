@@ -120,10 +120,10 @@ fn copies_are_counted_when_their_data_is_there() {
     let copied = GroupSummary { generation: Generation(2), ..replica(5, Some(2), &[1, 2, 3]) };
     let now = [waits, copied.clone()];
     looks.look(&now);
-    assert_eq!(looks.look(&now), ["INFO installed 1 copy partition=5"]);
+    assert_eq!(looks.look(&now), ["INFO installed 1 snapshot partition=5"]);
     let both = [GroupSummary { group: now[0].group, ..copied }, now[1].clone()];
     looks.look(&both);
-    assert_eq!(looks.look(&both), ["INFO installed 1 copy partition=4"]);
+    assert_eq!(looks.look(&both), ["INFO installed 1 snapshot partition=4"]);
 }
 
 #[test]
@@ -134,10 +134,14 @@ fn partitions_without_a_leader_are_told_when_no_election_helps() {
     }
     assert_eq!(
         looks.look(&led_by(None)),
-        ["WARN 85 partitions with a copy here have no leader: a majority of the copies is needed"]
+        ["WARN 85 partitions with a replica on this node have no leader: a majority of the \
+            replicas is required"]
     );
     for _ in 0..100 {
         assert_eq!(looks.look(&led_by(None)), NOTHING);
     }
-    assert_eq!(looks.look(&led_by(Some(2))), ["INFO all partitions here have a leader again"]);
+    assert_eq!(
+        looks.look(&led_by(Some(2))),
+        ["INFO all partitions on this node have a leader again"]
+    );
 }

@@ -180,7 +180,7 @@ async fn another_node_at_a_known_address_is_refused_and_reported() {
     let refused = peers.call(two.id, PeerRequest::Identify, soon()).await;
     assert_eq!(refused, Err(CallError::NotSent(NotSent::Unreachable)));
     let trouble = peers.troubles().remove(&two.id).unwrap();
-    assert!(trouble.starts_with("another node answers"), "{trouble}");
+    assert!(trouble.starts_with("a different node"), "{trouble}");
 
     // By its address it says who it is.
     let identified = peers.call_address(&address, PeerRequest::Identify, soon()).await;
@@ -198,7 +198,7 @@ async fn messages_of_a_wiped_node_are_refused_at_the_address_of_the_old_one() {
     peers.send(to, vec![numbered(0)]);
     wait_for("the refusal", || !peers.troubles().is_empty()).await;
     let trouble = peers.troubles().remove(&to).unwrap();
-    assert!(trouble.contains("its directory has another node"), "{trouble}");
+    assert!(trouble.contains("it has a different node registered"), "{trouble}");
     assert_eq!(pair.recorder.message_count(), 0);
 }
 
