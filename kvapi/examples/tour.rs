@@ -98,7 +98,7 @@ async fn list(client: &Client) -> Result<(), ClientError> {
 async fn watch(client: &Client) -> Result<(), ClientError> {
     let options = WatchOptions { prefix: "fruit/".into(), ..Default::default() };
     let mut events = pin!(client.watch(options));
-    events.try_next().await?; // a token: nothing that happens from now on is missed
+    events.try_next().await?; // a resume token: no later event is missed
     client.put(b"fruit/4", "fig".into(), &PutOptions::default()).await?;
     while let Some(event) = events.try_next().await? {
         if let Watched::Put { key, version, .. } = event {
@@ -116,7 +116,7 @@ async fn work_alone(client: &Client) -> Result<(), ClientError> {
     let if_free = PutOptions { precondition: Precondition::Absent, ttl, ..Default::default() };
     let token = client.put(b"lock", "worker 1".into(), &if_free).await?.version;
     let mine = token.map_or(Precondition::Absent, Precondition::Version);
-    client.touch(b"lock", Ttl::Millis(30_000), mine).await?; // again and again, while the work lasts
+    client.touch(b"lock", Ttl::Millis(30_000), mine).await?; // repeat until the work is done
     client.delete(b"lock", mine).await?;
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! The bodies of `/v1/admin/...`: what one node says about itself, what group 0 says about the
-//! cluster, and the operators' orders.
+//! Request and response bodies of `/v1/admin/...`: node information, cluster status and
+//! administrative commands.
 
 use std::collections::BTreeMap;
 
@@ -25,37 +25,37 @@ pub const RING_HISTORY_PATH: &str = "/v1/admin/ring";
 /// Path of [`PartitionStatsList`].
 pub const PARTITIONS_PATH: &str = "/v1/admin/partitions";
 
-/// How far a node has come towards serving.
+/// A node's progress towards serving requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeStage {
-    /// It knows no cluster.
+    /// The node is not part of a cluster yet.
     Uninitialised,
-    /// It found a cluster and asks to be let in.
+    /// The node has found a cluster and is registering with it.
     Registering,
     /// Registered, without tokens and data.
     Spare,
-    /// It owns partitions.
+    /// The node owns partitions.
     Member,
     /// Registered under the name of a member that is down, to replace it.
     Replacement,
 }
 
-/// Something an operator should know, with a stable code.
+/// A condition that needs an operator's attention.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Alarm {
-    /// Stable name.
+    /// Stable alarm code.
     pub code: String,
     /// What is wrong and where.
     pub detail: String,
 }
 
-/// The answer of `GET /v1/admin/node`: the answering node about itself.
+/// The response to `GET /v1/admin/node`: information about the responding node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeInfo {
-    /// Cluster it belongs to, for ever; none before it was founded or registered.
+    /// ID of the node's cluster, which never changes. Absent before bootstrap or registration.
     pub cluster_id: Option<String>,
-    /// Identity, made with the data directory.
+    /// Node ID, generated when the data directory is created.
     #[schema(value_type = String, format = "uuid")]
     pub id: NodeId,
     /// Name, unique among members.
@@ -66,71 +66,71 @@ pub struct NodeInfo {
     pub zone: Zone,
     /// Share of the data relative to other nodes.
     pub weight: u32,
-    /// `host:port` of the HTTP API, as advertised.
+    /// Advertised `host:port` of the HTTP API.
     pub client_address: String,
-    /// `host:port` where nodes talk to each other, as advertised.
+    /// Advertised `host:port` for traffic between nodes.
     pub peer_address: String,
-    /// How far it has come.
+    /// The node's progress towards serving requests.
     pub stage: NodeStage,
-    /// Epoch of its ring; 0 before the cluster was founded.
+    /// Epoch of the node's ring; 0 before bootstrap.
     #[schema(value_type = u64)]
     pub epoch: Epoch,
-    /// Revision of the cluster view it holds.
+    /// Revision of the node's view of the cluster state.
     pub view_revision: u64,
     /// Milliseconds since that view was last confirmed.
     pub view_age_ms: u64,
     /// Number of partition replicas held.
     pub partitions: u32,
-    /// Number of partition groups led.
+    /// Number of partitions that the node leads.
     pub leaders: u32,
-    /// The replicas, where asked for or few.
+    /// The node's replicas, if they were requested or there are only a few.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<Vec<ReplicaInfo>>,
     /// Bytes of Raft logs on disk.
     pub log_bytes: u64,
     /// Bytes of data on disk.
     pub data_bytes: u64,
-    /// Whether its last disk probe was in time.
+    /// Whether the last disk probe completed in time.
     pub disk_ok: bool,
-    /// Bytes that are free on its disk; 0 if that cannot be seen.
+    /// Free disk space in bytes; 0 if unknown.
     #[serde(default)]
     pub disk_available: u64,
-    /// Bytes of its whole disk.
+    /// Disk size in bytes.
     #[serde(default)]
     pub disk_total: u64,
-    /// Version of the program.
+    /// Version of the `kvnode` binary.
     pub version: String,
-    /// Its wall clock, in unix milliseconds.
+    /// The node's wall clock, in Unix milliseconds.
     #[serde(default)]
     pub unix_ms: u64,
-    /// What an operator should know.
+    /// The node's active alarms.
     #[serde(default)]
     pub alarms: Vec<Alarm>,
 }
 
-/// Part that a replica plays in its group.
+/// The replica's role in its Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ReplicaRole {
-    /// Holds Raft authority.
+    /// The Raft leader.
     Leader,
-    /// A voter that follows.
+    /// A voter that follows the leader.
     Follower,
-    /// A voter that asks for votes.
+    /// A voter that is campaigning for leadership.
     Candidate,
-    /// Has no vote.
+    /// A non-voting replica.
     Learner,
 }
 
-/// One replica on the answering node.
+/// A replica on the responding node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReplicaInfo {
     /// The partition.
     #[schema(value_type = u32)]
     pub partition: PartitionId,
-    /// Its part in the group.
+    /// The replica's role in its Raft group.
     pub role: ReplicaRole,
-    /// The leader it knows.
+    /// The leader, if the replica knows it.
     #[schema(value_type = Option<String>)]
     pub leader: Option<NodeName>,
     /// Raft term.
@@ -139,7 +139,7 @@ pub struct ReplicaInfo {
     pub commit_index: u64,
     /// Last index applied.
     pub applied_index: u64,
-    /// Installation of the data on this node.
+    /// Generation number, which identifies this installation of the replica's data on the node.
     pub generation: u64,
 }
 
@@ -147,28 +147,28 @@ pub struct ReplicaInfo {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct InitRequest {
-    /// Peer addresses of the founding nodes, the addressed node's own included.
+    /// Peer addresses of the initial nodes, including the node that receives the request.
     #[schema(min_items = 1, max_items = 1024)]
     pub founders: Vec<String>,
-    /// Number of partitions, a power of two; fixed for ever.
+    /// Number of partitions, a power of two. It cannot be changed later.
     #[serde(default = "InitRequest::partitions_default")]
     #[schema(minimum = 1, maximum = 65536)]
     pub partitions: u32,
-    /// Copies of each partition.
+    /// Number of replicas per partition.
     #[serde(default = "InitRequest::replication_factor_default")]
     #[schema(minimum = 1, maximum = 7)]
     pub replication_factor: u8,
     /// Tokens per node of weight 1 under the `random` policy.
     #[serde(default = "InitRequest::vnodes_per_node_default")]
     pub vnodes_per_node: u32,
-    /// How tokens are given to nodes.
+    /// How tokens are assigned to nodes.
     #[serde(default)]
     #[schema(value_type = String, pattern = "^(balanced|random)$")]
     pub policy: TokenPolicy,
 }
 
 impl InitRequest {
-    /// A founding with default settings.
+    /// Creates a bootstrap request with default settings.
     pub fn new(founders: Vec<String>) -> Self {
         Self {
             founders,
@@ -192,84 +192,84 @@ impl InitRequest {
     }
 }
 
-/// The answer of `POST /v1/admin/init`.
+/// The response to `POST /v1/admin/init`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct InitAnswer {
-    /// Identity of the new cluster.
+    /// ID of the new cluster.
     pub cluster_id: String,
     /// Epoch of the first ring.
     #[schema(value_type = u64)]
     pub epoch: Epoch,
-    /// Names of the founders.
+    /// Names of the initial nodes.
     #[schema(value_type = Vec<String>)]
     pub nodes: Vec<NodeName>,
-    /// What redundancy they achieve.
+    /// The redundancy of the first ring.
     #[serde(default)]
     pub redundancy: RedundancyStatus,
 }
 
-/// The answer of `GET /v1/admin/status`: the cluster as the answering node's view has it, and what all
-/// nodes that answered in time say of themselves; `replicas=true` adds their replicas one by one.
+/// The response to `GET /v1/admin/status`: the responding node's view of the cluster, and a report
+/// from every node that responded in time. `replicas=true` also lists each node's replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterStatus {
-    /// Identity of the cluster.
+    /// Cluster ID.
     pub cluster_id: String,
     /// Epoch of the published ring.
     #[schema(value_type = u64)]
     pub epoch: Epoch,
     /// Revision of the cluster state.
     pub revision: u64,
-    /// Milliseconds since the view was last confirmed by group 0.
+    /// Milliseconds since the membership service last confirmed the view.
     pub view_age_ms: u64,
     /// Number of partitions.
     pub partitions: u32,
-    /// Copies of each partition that are wanted.
+    /// Target number of replicas per partition.
     pub replication_factor: u8,
-    /// The group that replicates the cluster state.
+    /// The membership service, which replicates the cluster state.
     pub group0: GroupZeroStatus,
     /// All nodes, ordered by name.
     pub nodes: Vec<NodeStatus>,
-    /// Changes that are staged and not applied, in words.
+    /// Descriptions of the changes that are staged but not applied.
     #[serde(default)]
     pub staged: Vec<String>,
     /// The newest plan that has not ended, if there is one.
     #[serde(default)]
     pub plan: Option<PlanSummary>,
-    /// What can be served now, and what the loss of one more node or zone would stop.
+    /// Current availability, and the effect of losing one more node or zone.
     #[serde(default)]
     pub availability: AvailabilityStatus,
-    /// What redundancy the published ring gives while all its nodes live.
+    /// The redundancy of the published ring when all its nodes are up.
     pub redundancy: RedundancyStatus,
-    /// The feature level in force.
+    /// The current feature level.
     #[serde(default)]
     pub feature_level: u8,
-    /// The upgrade that is not finished, if the answering node supports a newer feature level.
+    /// The unfinished upgrade, if the responding node supports a newer feature level.
     #[serde(default)]
     pub upgrade: Option<UpgradeStatus>,
-    /// Until when clients cannot write, in unix milliseconds, if an operator wants it so.
+    /// When read-only mode ends, in Unix milliseconds, if an operator has enabled it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub read_only_until_ms: Option<u64>,
-    /// Nodes in maintenance: they lead nothing while others can.
+    /// Nodes in maintenance. They lead a partition only if no other node can.
     #[serde(default)]
     #[schema(value_type = Vec<String>)]
     pub maintenance: Vec<NodeName>,
-    /// What an operator should know, of all nodes, each thing once.
+    /// The active alarms of all nodes, without duplicates.
     #[serde(default)]
     pub alarms: Vec<Alarm>,
-    /// What to do next, where there is something.
+    /// The suggested next step, if any.
     #[serde(default)]
     pub hint: Option<String>,
 }
 
-/// State of group 0 as the answering node knows it.
+/// The state of the membership service, as seen by the responding node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GroupZeroStatus {
-    /// Its leader, if one is known.
+    /// The leader, if known.
     #[schema(value_type = Option<String>)]
     pub leader: Option<NodeName>,
     /// Raft term.
     pub term: u64,
-    /// Its voters.
+    /// The voting nodes.
     #[schema(value_type = Vec<String>)]
     pub voters: Vec<NodeName>,
 }
@@ -277,7 +277,7 @@ pub struct GroupZeroStatus {
 /// One node as the cluster sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeStatus {
-    /// Identity, made with the data directory.
+    /// Node ID, generated when the data directory is created.
     #[schema(value_type = String, format = "uuid")]
     pub id: NodeId,
     /// Name, unique among members.
@@ -290,77 +290,78 @@ pub struct NodeStatus {
     pub weight: u32,
     /// `host:port` of the HTTP API.
     pub client_address: String,
-    /// `host:port` where nodes talk to each other.
+    /// `host:port` for traffic between nodes.
     pub peer_address: String,
-    /// Health as the leader of group 0 sees it.
+    /// Health as seen by the leader of the membership service.
     pub health: Health,
-    /// How far it has come.
+    /// The node's progress towards serving requests.
     pub stage: NodeStage,
-    /// What it is in the cluster, by the ring and the moves.
+    /// The node's membership state, derived from the ring and the current moves.
     #[schema(value_type = String)]
     pub state: NodeState,
-    /// Partitions whose primary it is by the ring.
+    /// Number of partitions for which the ring makes this node the primary.
     pub primaries: u32,
-    /// Partitions it owns a copy of by the ring.
+    /// Number of replicas that the ring assigns to this node.
     pub replicas: u32,
-    /// What it says of itself; none if it did not answer in time.
+    /// The node's own report; absent if it did not respond in time.
     #[serde(default)]
     pub info: Option<NodeInfo>,
 }
 
-/// What can be served, counted over the replicas on nodes that answered in time.
+/// Availability, computed from the replicas on the nodes that responded in time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AvailabilityStatus {
     /// What is unavailable now, in one sentence.
     pub now: String,
     /// What the loss of one more node or zone would stop, in one sentence.
     pub at_risk: String,
-    /// Whether nothing is unavailable: neither a partition nor changes of membership.
+    /// Whether all partitions and the membership service are available.
     pub is_full: bool,
-    /// Partitions that have no leader, and hence serve nothing but stale reads.
+    /// Number of partitions without a leader. They serve only stale reads.
     pub partitions_without_leader: u32,
-    /// Those of them that have a majority: they elect a leader by themselves within seconds.
+    /// Number of leaderless partitions that have a majority. They elect a leader within seconds.
     pub partitions_electing: u32,
-    /// Those of them that have none.
+    /// The leaderless partitions that have no majority.
     #[serde(default)]
     #[schema(value_type = Vec<u32>)]
     pub without_majority: Vec<PartitionId>,
-    /// Partitions that serve reads and take no new values, since the disks of too many of their nodes are full.
+    /// Number of partitions that serve reads but reject new values because too many of their nodes
+    /// have full disks.
     #[serde(default)]
     pub partitions_read_only: u32,
-    /// Partitions with fewer live and current copies than the replication factor.
+    /// Number of partitions with fewer live, up-to-date replicas than the replication factor.
     pub partitions_under_replicated: u32,
-    /// Whether a majority of those lives that decide about membership.
+    /// Whether a majority of the membership service's voters is up.
     pub can_change_membership: bool,
-    /// Nodes that did not answer in time, by zone and name.
+    /// Nodes that did not respond in time, sorted by zone and name.
     #[schema(value_type = Vec<String>)]
     pub nodes_down: Vec<NodeName>,
-    /// Partitions in which a node has yet to catch up, by node; those that have are left out.
+    /// For each lagging node, the number of partitions in which it has yet to catch up.
     #[serde(default)]
     #[schema(value_type = BTreeMap<String, u32>)]
     pub nodes_behind: BTreeMap<NodeName, u32>,
-    /// Partitions that the loss of a node would stop, by node; those that stop none are left out.
+    /// For each node, the number of partitions that its loss would stop. Zero counts are omitted.
     #[schema(value_type = BTreeMap<String, u32>)]
     pub stopped_by_node: BTreeMap<NodeName, u32>,
-    /// Partitions that the loss of a zone would stop, by zone; those that stop none are left out.
+    /// For each zone, the number of partitions that its loss would stop. Zero counts are omitted.
     #[schema(value_type = BTreeMap<String, u32>)]
     pub stopped_by_zone: BTreeMap<Zone, u32>,
 }
 
-/// What redundancy the published ring gives while all its nodes live.
+/// The redundancy of the published ring when all its nodes are up.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RedundancyStatus {
-    /// Fewest zones over which any partition is spread.
+    /// The smallest number of zones that any partition spans.
     pub zones_achieved_min: u32,
-    /// Most zones over which a partition could be spread with these nodes.
+    /// The largest number of zones that a partition could span with these nodes.
     pub zones_possible: u32,
     /// Partitions with fewer owners than the replication factor.
     pub under_replicated_partitions: u32,
-    /// The same in one sentence.
+    /// A one-sentence summary.
     pub detail: String,
 }
 
-/// The body of `POST /v1/admin/transfer`: move a partition's leadership.
+/// The body of `POST /v1/admin/transfer`, which transfers a partition's leadership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TransferRequest {
@@ -372,18 +373,18 @@ pub struct TransferRequest {
     pub to: NodeName,
 }
 
-/// The answer of `POST /v1/admin/transfer`.
+/// The response to `POST /v1/admin/transfer`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TransferAnswer {
     /// The partition.
     #[schema(value_type = u32)]
     pub partition: PartitionId,
-    /// The node that leads now.
+    /// The new leader.
     #[schema(value_type = String)]
     pub leader: NodeName,
 }
 
-/// The answer of `GET /v1/admin/ring`: published epochs, the newest last.
+/// The response to `GET /v1/admin/ring`: the published epochs, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RingHistory {
     /// One entry per epoch.
@@ -396,34 +397,35 @@ pub struct RingHistoryEntry {
     /// The epoch.
     #[schema(value_type = u64)]
     pub epoch: Epoch,
-    /// Checksum of its snapshot, hexadecimal.
+    /// Checksum of the ring snapshot, in hexadecimal.
     pub checksum: String,
-    /// Unix milliseconds of its publication.
+    /// When the ring was published, in Unix milliseconds.
     pub activated_at: u64,
-    /// The plan that published it, if that is on record.
+    /// The plan that published the ring, if it is still recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub plan: Option<u64>,
-    /// `founding`, `changes`, `rollback of plan N`, or `unknown` if the plan is not on record.
+    /// `founding` (bootstrap), `changes`, `rollback of plan N`, or `unknown` if the plan is no
+    /// longer recorded.
     #[serde(default)]
     pub kind: String,
-    /// The plan's changes, in words.
+    /// Descriptions of the plan's changes.
     #[serde(default)]
     pub changes: Vec<String>,
-    /// Whether the ring is kept, so that `GET /v1/ring?epoch=E` has it.
+    /// Whether the ring is still available from `GET /v1/ring?epoch=E`.
     #[serde(default)]
     pub kept: bool,
 }
 
-/// The answer of `GET /v1/admin/partitions`, as far as clients need it that sum it up: the partitions
-/// that the answering node leads. The lists of all nodes together name each partition once, but for
-/// those whose leader is just changing. The whole of it is [`PartitionReport`].
+/// The part of [`PartitionReport`] that is needed to compute totals: the partitions that the
+/// responding node leads. Across all nodes each partition appears once, unless its leader is
+/// changing.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PartitionStatsList {
-    /// One entry per partition led, in order.
+    /// One entry per partition that the node leads, sorted by partition.
     pub partitions: Vec<PartitionStats>,
 }
 
-/// How much a partition holds and how much it is asked for.
+/// The size and load of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PartitionStats {
     /// The partition.
@@ -433,33 +435,33 @@ pub struct PartitionStats {
     pub keys: u64,
     /// Estimated bytes of keys and values.
     pub bytes: u64,
-    /// Reads per second, lately.
+    /// Recent reads per second.
     pub reads_per_second: f64,
-    /// Writes per second, lately.
+    /// Recent writes per second.
     pub writes_per_second: f64,
 }
 
-/// The answer of `GET /v1/admin/partitions`: the partitions that the answering node leads; with
-/// `replicas=true` all replicas that it holds; with `cluster=true` those of all nodes.
+/// The response to `GET /v1/admin/partitions`: the partitions that the responding node leads.
+/// `replicas=true` includes all its replicas, and `cluster=true` includes all nodes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PartitionReport {
-    /// One entry per replica, by partition, the leader first.
+    /// One entry per replica, sorted by partition, with the leader first.
     pub partitions: Vec<ReplicaStats>,
-    /// Nodes that did not answer in time.
+    /// Nodes that did not respond in time.
     #[schema(value_type = Vec<String>)]
     pub missing: Vec<NodeName>,
 }
 
-/// How much a replica holds and how much it is asked for.
+/// The size and load of a replica.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ReplicaStats {
-    /// The figures. Keys and bytes are estimates; reads are those that this node served, writes those
-    /// that it took as the leader.
+    /// The statistics. Keys and bytes are estimates. Reads count those served by this node, and
+    /// writes those it accepted as leader.
     #[serde(flatten)]
     pub stats: PartitionStats,
     /// The node that holds the replica.
     #[schema(value_type = String)]
     pub node: NodeName,
-    /// What the replica is.
+    /// The replica's role in its Raft group.
     pub role: ReplicaRole,
 }

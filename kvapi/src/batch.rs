@@ -12,7 +12,8 @@ use utoipa::ToSchema;
 use crate::problem::{Outcome, Problem};
 use crate::schemas::{Base64, TimeToLive, VersionTag};
 
-/// Reads base64, with or without padding, of either alphabet. Where it stands in a query, a `+` may have become a blank.
+/// Decodes standard or URL-safe base64, with or without padding. A space is read as `+`, because
+/// query decoding turns `+` into a space.
 #[must_use]
 pub fn decode_base64(text: &str) -> Option<Vec<u8>> {
     let standard = text.replace(['-', ' '], "+").replace('_', "/");
@@ -22,24 +23,24 @@ pub fn decode_base64(text: &str) -> Option<Vec<u8>> {
 const LENIENT: GeneralPurpose =
     GeneralPurpose::new(&STANDARD, NO_PAD.with_decode_padding_mode(DecodePaddingMode::Indifferent));
 
-/// Where batches are sent.
+/// Path of the batch endpoint.
 pub const BATCH_PATH: &str = "/v1/batch";
-/// The most operations of a batch.
+/// Maximum number of operations in a batch.
 pub const BATCH_OPS_MAX: usize = 1000;
-/// The longest batch, and the longest answer to one, in bytes.
+/// Maximum size of a batch request or response, in bytes.
 pub const BATCH_BYTES_MAX: usize = 16 << 20;
-/// The longest batch that takes effect as a whole, in bytes of its keys and values.
+/// Maximum total size of the keys and values in an atomic batch, in bytes.
 pub const ATOMIC_BYTES_MAX: usize = 4 << 20;
 
 /// Operations to execute.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BatchRequest {
-    /// The operations, 1000 at the most. Those on one key are executed in their order.
+    /// Up to 1000 operations. Operations on the same key are executed in order.
     #[serde(deserialize_with = "bounded")]
     #[schema(max_items = 1000)]
     pub ops: Vec<BatchOp>,
-    /// All or none: the keys must share one tag, such as `{user7}`.
+    /// Apply all operations or none. The keys must share a tag, such as `{user7}`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub atomic: bool,
 }
@@ -69,7 +70,7 @@ fn bounded<'de, D: Deserializer<'de>>(ops: D) -> Result<Vec<BatchOp>, D::Error> 
     ops.deserialize_seq(Ops)
 }
 
-/// What an operation does.
+/// The operation type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum OpKind {
@@ -77,27 +78,28 @@ pub enum OpKind {
     Put,
     /// Read a value.
     Get,
-    /// Remove a key.
+    /// Delete a key.
     Delete,
-    /// Add `by` to a number.
+    /// Add `by` to a counter.
     Incr,
-    /// Add to the end of a value.
+    /// Append to a value.
     Append,
-    /// Change how long a value is kept.
+    /// Change a key's expiry.
     Touch,
 }
 
-/// Whether an operation with this status may still take effect, now or when the batch is sent again.
+/// Whether this status is not final: the operation may still be applied, now or when the batch is
+/// retried.
 #[must_use]
 pub fn is_for_now(status: u16) -> bool {
     status >= 500 || status == 429
 }
 
-/// One operation. Keys and values are text, or any bytes in base64.
+/// One operation. Keys and values are text, or arbitrary bytes in base64.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BatchOp {
-    /// What to do.
+    /// The operation type.
     pub op: OpKind,
     /// The key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -118,23 +120,23 @@ pub struct BatchOp {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(pattern = r"^([!-~]([\t -~]*[!-~])?)?$")]
     pub content_type: Option<String>,
-    /// For `put`, `incr` and `touch`: seconds, `keep` or `none`, as in the calls on one key.
+    /// For `put`, `incr` and `touch`: seconds, `keep` or `none`, as in single-key requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl: Option<TtlField>,
-    /// For `incr`: what to add, 1 by default.
+    /// For `incr`: the amount to add (default: 1).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<i64>,
-    /// Only if the key has this version, or any (`*`).
+    /// Apply only if the key has this version. `*` matches any version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub if_match: Option<VersionField>,
-    /// `*`: only if the key is absent.
+    /// `*`: apply only if the key does not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(pattern = r"^\*$")]
     pub if_none_match: Option<String>,
 }
 
 impl BatchOp {
-    /// An operation without any of what is optional.
+    /// Creates an operation with no optional fields set.
     #[must_use]
     pub fn new(op: OpKind) -> Self {
         Self {
@@ -151,7 +153,7 @@ impl BatchOp {
         }
     }
 
-    /// The bytes of its key, if it has one.
+    /// Returns the key as bytes, if the operation has a key.
     #[must_use]
     pub fn key_bytes(&self) -> Option<Vec<u8>> {
         let text = self.key.as_ref().map(|key| key.as_bytes().to_vec());
@@ -159,9 +161,9 @@ impl BatchOp {
     }
 }
 
-/// A time to live: a number of seconds, or a word.
+/// A time to live: a number of seconds, or a keyword.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[serde(untagged, expecting = "a time to live is a number of seconds, \"keep\" or \"none\"")]
+#[serde(untagged, expecting = "invalid ttl: expected a number of seconds, \"keep\" or \"none\"")]
 pub enum TtlField {
     /// Seconds.
     Seconds(f64),
@@ -170,9 +172,9 @@ pub enum TtlField {
     Text(String),
 }
 
-/// A version: its number, or text such as `"7"` with the quotes of an `ETag`, or `*`.
+/// A version: a number, an `ETag` with its quotes such as `"7"`, or `*`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(untagged, expecting = "a version is a number, an ETag or \"*\"")]
+#[serde(untagged, expecting = "invalid version: expected a number, an ETag or \"*\"")]
 pub enum VersionField {
     /// The number.
     Number(u64),
@@ -181,40 +183,40 @@ pub enum VersionField {
     Text(String),
 }
 
-/// The answer to a batch.
+/// The response to a batch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BatchAnswer {
-    /// One for each operation, in their order.
+    /// One result per operation, in request order.
     pub results: Vec<OpResult>,
 }
 
-/// What became of one operation.
+/// The result of one operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct OpResult {
-    /// The status that the call on this key alone would have had.
+    /// The HTTP status that the equivalent single-key request would have returned.
     pub status: u16,
-    /// Whether it had an effect; `applied` for a read that was served.
+    /// Whether the operation was applied; `applied` for a successful read.
     pub outcome: Outcome,
-    /// The key's version after it.
+    /// The key's version after the operation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
-    /// The value that was read, or the new number.
+    /// The value that was read, or the new counter value.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
-    /// The value, if it is no text, in base64.
+    /// The value in base64, if it is not valid UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value_b64: Option<String>,
     /// Media type of the value that was read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
-    /// When the value that was read expires, in unix milliseconds.
+    /// When the value that was read expires, in Unix milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
-    /// Whether this is the answer to an earlier request with the same `Idempotency-Key`.
+    /// Whether this result is replayed from an earlier request with the same `Idempotency-Key`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub replayed: bool,
-    /// Why it failed.
+    /// The error, if the operation failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub problem: Option<Problem>,
 }

@@ -1,36 +1,37 @@
-//! The right of one run of `kvctl` to fill a cluster.
+//! Fencing for the `kvctl` process that fills a cluster.
 //!
-//! A restore or a mirror keeps a key in the cluster whose JSON names its run. Nodes look at that key once a write has arrived as a
-//! whole, so a process that stood still while another one took over changes nothing when it wakes.
+//! A restore or mirror stores its run ID in a JSON value under a well-known key. Nodes check that
+//! key after they have received a complete write, so a process that was paused while another took
+//! over cannot write when it resumes.
 
 use http::{HeaderName, HeaderValue};
 use serde::Deserialize;
 
-/// `KEY RUN` on a write.
+/// Request header of a fenced write: `KEY RUN`.
 pub const KV_CLAIM: HeaderName = HeaderName::from_static("kv-claim");
-/// The key that says that a restore is not finished.
+/// The key that marks an unfinished restore.
 pub const RESTORE_KEY: &str = "ringkv/restore";
-/// The key that says that a cluster is a mirror.
+/// The key that marks a cluster as a mirror.
 pub const MIRROR_KEY: &str = "ringkv/mirror";
 
-/// What a write claims.
+/// The claim that fences a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Claim {
     /// [`RESTORE_KEY`] or [`MIRROR_KEY`].
     pub key: &'static str,
-    /// The random number of the run.
+    /// The random ID of the run.
     pub run: u64,
 }
 
 impl Claim {
-    /// The claim in a header; none if it is malformed.
+    /// Parses the header's value; `None` if it is malformed.
     pub fn parse(header: &HeaderValue) -> Option<Self> {
         let (key, run) = header.to_str().ok()?.split_once(' ')?;
         let key = [RESTORE_KEY, MIRROR_KEY].into_iter().find(|known| *known == key)?;
         Some(Self { key, run: run.parse().ok()? })
     }
 
-    /// Whether it holds while its key has this value.
+    /// Whether the claim is valid when its key has this value.
     pub fn holds(self, value: &[u8]) -> bool {
         #[derive(Deserialize)]
         struct Named {

@@ -1,16 +1,18 @@
-//! A typed client that routes by the ring on its own.
+//! A typed client that uses the ring to route requests.
 //!
-//! It keeps the published ring, sends each key's calls straight to the leader it last learned, else
-//! to the primary, and follows what the nodes answer. The rules for sending again:
-//! - a call that no byte of was sent, or that was refused with `not_applied` and `safe`, goes again
-//!   until its deadline, with a growing, jittered pause that honours `Retry-After`;
-//! - a read goes again in any case;
-//! - every request says how long its sender waits (`KV-Timeout-Ms`), so that a node that finds no leader
-//!   says so in time; what a node said last outweighs that others were silent;
-//! - a write with a name of its own goes again as well, since it takes effect once: those with a condition, counters,
-//!   appends and batches, and others if asked for. It is [`ClientError::Unknown`] only once the deadline has passed;
-//! - any other write whose connection broke, whose deadline passed or that was answered with an unknown
-//!   outcome is [`ClientError::Unknown`] at once, and never sent again.
+//! The client caches the published ring. It sends each request directly to the last known leader of
+//! the key's partition, or else to the primary, and follows the hints in the responses. Retries
+//! follow these rules:
+//! - A request that was never sent, or was rejected with `not_applied` and `safe`, is retried until
+//!   its deadline, with jittered exponential backoff that honours `Retry-After`.
+//! - Reads are always retried.
+//! - Every request carries its timeout (`KV-Timeout-Ms`), so that a node that finds no leader can
+//!   respond in time. The last error from a node takes precedence over timeouts from other nodes.
+//! - A write with an idempotency key is retried, because it is applied only once. Conditional
+//!   writes, increments, appends and batches always have one, and other writes on request. Such a
+//!   write returns [`ClientError::Unknown`] only after the deadline.
+//! - Any other write is not retried after a broken connection, a timeout or an unknown outcome. It
+//!   returns [`ClientError::Unknown`] immediately.
 //!
 //! Reading order: [`endpoint`], [`routes`], then the private modules pool, exchange and call.
 
@@ -55,41 +57,43 @@ pub use watch::{WatchOptions, Watched};
 use near::NearCache;
 use pool::NodePool;
 
-/// How requests find their node.
+/// How requests are routed to nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Routing {
-    /// By the ring, straight to the leader.
+    /// Use the ring to send each request directly to the leader.
     #[default]
     Ring,
-    /// As [`Routing::Ring`], but reads go to any replica of their key: a hot key is read from all of them. A replica that
-    /// does not lead asks the leader before it answers, so single reads take a little longer.
+    /// Like [`Routing::Ring`], but reads go to any replica of the key, which spreads the load of a
+    /// hot key. A follower checks with the leader before it responds, so each read takes slightly
+    /// longer.
     Spread,
-    /// To any endpoint, which forwards.
+    /// Send requests to any endpoint, which forwards them.
     Any,
 }
 
 /// Settings of a [`Client`].
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
-    /// How requests find their node.
+    /// How requests are routed to nodes.
     pub routing: Routing,
-    /// Time for a whole call, repetitions included.
+    /// Timeout for a whole call, including retries.
     pub deadline: Duration,
-    /// Time to open one connection.
+    /// Timeout for opening a connection.
     pub connect_timeout: Duration,
-    /// Time for one answer to a read of a key, after which another node is asked; also for a write that takes effect
-    /// once. Any other write waits for its whole deadline, as it must not be sent twice.
+    /// Timeout for one attempt of a key read or an idempotent write, after which the client tries
+    /// another node. Other writes wait until the deadline, because they must not be sent twice.
     pub read_attempt_timeout: Duration,
-    /// Idle connections kept per node; more are opened in need and closed after use.
+    /// Maximum number of idle connections per node. More are opened on demand and closed after use.
     pub connections_idle_max: usize,
-    /// First pause before a repetition; doubles up to [`ClientOptions::backoff_max`].
+    /// Initial delay before a retry; doubles up to [`ClientOptions::backoff_max`].
     pub backoff_min: Duration,
-    /// Longest pause before a repetition, unless a node asks for more.
+    /// Maximum delay before a retry, unless a node requests a longer one.
     pub backoff_max: Duration,
-    /// Keeps answers to stale reads here, and gives them again. None is older than this client's last write of the key;
-    /// what others write is seen once the answer is too old.
+    /// Caches the responses to stale reads in the client. A cached response is never older than
+    /// this client's last write to the key. Writes by other clients become visible when the entry
+    /// expires.
     pub near_cache: Option<NearCacheOptions>,
-    /// How a secure cluster is reached: all connections are encrypted then. Without it none is.
+    /// Credentials for a secure cluster. If set, all connections use TLS; otherwise none does.
     pub security: Option<Security>,
 }
 
@@ -112,46 +116,47 @@ impl Default for ClientOptions {
 /// Options of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GetOptions {
-    /// Which state may be returned.
+    /// The consistency level of a read.
     pub consistency: Consistency,
-    /// Whether the value is needed at all.
+    /// The condition under which a read omits the value.
     pub condition: ReadCondition,
 }
 
 /// Options of a write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PutOptions {
-    /// Condition, decided where the write is applied.
+    /// The condition of a write, evaluated atomically when the write is applied.
     pub precondition: Precondition,
     /// Content type to store with the value.
     pub content_type: Option<String>,
-    /// How long to keep it; for ever if not said.
+    /// Time to live. By default the key does not expire.
     pub ttl: Option<Ttl>,
-    /// Send the write again if its outcome is unknown; it takes effect once. Always so with a condition.
+    /// Send an idempotency key and retry if the outcome is unknown, so that the write is applied
+    /// once. Conditional writes always do this.
     pub once: bool,
 }
 
-/// Options of a counter.
+/// Options of an increment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct IncrementOptions {
-    /// Condition, decided where the number is changed.
+    /// The condition of a write, evaluated atomically when the write is applied.
     pub precondition: Precondition,
-    /// How long to keep the number if this creates it.
+    /// Time to live, applied only if the key does not exist yet.
     pub ttl: Option<Ttl>,
 }
 
-/// What every answer about a key carries.
+/// Metadata of every response about a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AnswerMeta {
-    /// Epoch of the ring at the node that answered.
+    /// Ring epoch of the responding node.
     pub epoch: Epoch,
     /// Partition of the key.
     pub partition: Option<PartitionId>,
     /// Name of the node that executed the call.
     pub served_by: Option<String>,
-    /// The level that a read had.
+    /// The consistency level of the read.
     pub consistency: Consistency,
-    /// Upper bound of a stale answer's age.
+    /// Upper bound on the age of a stale response.
     pub staleness: Option<Duration>,
 }
 
@@ -164,20 +169,20 @@ pub struct Value {
     pub version: u64,
     /// Content type stored with the value.
     pub content_type: String,
-    /// When it expires, in unix milliseconds; never, if not said.
+    /// When the key expires, in Unix milliseconds; `None` if it does not expire.
     pub expires_at_ms: Option<u64>,
-    /// Who answered.
+    /// Response metadata.
     pub meta: AnswerMeta,
 }
 
-/// The answer to a read.
+/// The response to a read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GetAnswer {
     /// The key exists.
     Found(Value),
-    /// The key is absent.
+    /// The key does not exist.
     Absent(AnswerMeta),
-    /// The key exists and the condition made its value unnecessary.
+    /// The key exists, and the value was omitted because of the read condition.
     NotModified(AnswerMeta),
 }
 
@@ -191,14 +196,14 @@ impl GetAnswer {
     }
 }
 
-/// The answer to an acknowledged write.
+/// The response to an acknowledged write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteAnswer {
-    /// The key's new version; none for a deletion.
+    /// The key's new version; `None` for a delete.
     pub version: Option<u64>,
-    /// Whether an earlier attempt of the same call had taken effect.
+    /// Whether the response is replayed from an earlier attempt of the same call.
     pub is_repeat: bool,
-    /// Who answered.
+    /// Response metadata.
     pub meta: AnswerMeta,
 }
 
@@ -223,8 +228,8 @@ struct Shared {
 }
 
 impl Client {
-    /// Makes a client and asks for the ring. A cluster that was not founded yet is no error: the
-    /// ring is fetched later. Fails when no endpoint answers before the deadline.
+    /// Creates a client and fetches the ring. If the cluster is not bootstrapped yet, the ring is
+    /// fetched later. Fails if no endpoint responds before the deadline.
     pub async fn connect(
         endpoints: &[Endpoint],
         options: ClientOptions,
@@ -237,8 +242,8 @@ impl Client {
         }
     }
 
-    /// Makes a client without asking anybody anything; calls go to the endpoints until
-    /// [`Client::refresh`] or an answer brings a ring.
+    /// Creates a client without contacting the cluster. Requests go to the endpoints until
+    /// [`Client::refresh`] or a response provides a ring.
     pub fn new(endpoints: &[Endpoint], options: ClientOptions) -> Self {
         assert!(!endpoints.is_empty(), "a client needs at least one endpoint");
         let shared = Shared {
@@ -253,7 +258,7 @@ impl Client {
         Self { shared: Arc::new(shared), claim: None, pinned: None }
     }
 
-    /// A handle whose writes are refused once this claim does not hold any more.
+    /// Returns a handle whose writes are rejected once this claim is no longer valid.
     #[must_use]
     pub fn with_claim(&self, claim: Claim) -> Self {
         Self { claim: Some(claim), ..self.clone() }
@@ -276,12 +281,12 @@ impl Client {
         headers.extend(self.pinned.map(|history| (crate::history::KV_CLUSTER, history.header())));
     }
 
-    /// The endpoints it was made with.
+    /// The endpoints that the client was created with.
     pub fn endpoints(&self) -> &[Endpoint] {
         &self.shared.endpoints
     }
 
-    /// The routes of the newest ring it holds, if any.
+    /// The routes of the client's newest ring, if any.
     pub fn routes(&self) -> Option<Arc<RouteTable>> {
         self.shared.routes()
     }

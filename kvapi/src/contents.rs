@@ -1,20 +1,20 @@
-//! Whole partitions, for backups: the call of `/v1/admin/contents`.
+//! Reading and writing whole partitions for backups: `/v1/admin/contents`.
 //!
-//! `GET` answers with a line of JSON ([`PartitionHead`]) and then the partition's records in the encoding of the crate
-//! `backup`, which ends with their number and digest. Without that end the answer was cut off. `PUT` stores records in the
-//! same encoding.
+//! `GET` returns one line of JSON ([`PartitionHead`]) followed by the partition's records in the
+//! encoding of the `backup` crate. The records end with their count and digest; a response without
+//! this trailer is truncated. `PUT` stores records in the same encoding.
 
 use placement::PartitionId;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
-/// Path of the calls.
+/// Path of the contents endpoint.
 pub const CONTENTS_PATH: &str = "/v1/admin/contents";
 
-/// The most bytes of records that are stored with one call: one of the largest, or many small ones.
+/// Maximum size of the records in one `PUT`, in bytes. The largest possible record fits.
 pub const RESTORE_BYTES_MAX: usize = 20 << 20;
 
-/// Which partition is read, and how.
+/// Parameters of `GET`: which partition to read, and how.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -22,31 +22,31 @@ pub struct ContentsParams {
     /// The partition.
     #[param(value_type = u32)]
     pub partition: PartitionId,
-    /// Take what the node has, without asking the leader whether that is everything.
+    /// Read the node's local state without checking with the leader that it is up to date.
     #[serde(default)]
     pub stale: bool,
-    /// Leave out the records: only their number and digest are wanted.
+    /// Return only the count and digest of the records.
     #[serde(default)]
     pub digest: bool,
-    /// Leave out what expires before this time, in unix milliseconds. What has expired already is always left out.
+    /// Omit keys that expire before this time, in Unix milliseconds. Expired keys are always omitted.
     #[serde(default)]
     pub alive_at_ms: u64,
-    /// Read no more than this; less than 1 MiB counts as 1 MiB.
+    /// Read rate limit in bytes per second. Values below 1 MiB count as 1 MiB.
     pub bytes_per_second: Option<u64>,
 }
 
-/// The first line of an answer: the moment at which the partition was read.
+/// The first line of the response: the point in time at which the partition was read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PartitionHead {
-    /// Id of the cluster.
+    /// Cluster ID.
     pub cluster: String,
-    /// The node that answers.
+    /// The responding node.
     pub node: String,
-    /// The last entry of the partition's log that had been applied.
+    /// The last applied index of the partition's log.
     pub index: u64,
-    /// The last version that had been given out.
+    /// The last version that the partition had assigned.
     pub version: u64,
-    /// What time it was for the partition, in unix milliseconds.
+    /// The partition's clock, in Unix milliseconds.
     pub clock_ms: u64,
 }
 
@@ -55,7 +55,7 @@ pub struct PartitionHead {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct RestoreParams {
-    /// All keys get versions above this one, from now on.
+    /// From now on, all keys get versions greater than this.
     #[param(maximum = 2_305_843_009_213_693_952_u64)]
     pub above: u64,
 }

@@ -1,7 +1,8 @@
-//! Header names and the strict parsing of the few headers that carry meaning.
+//! Header names, and strict parsing of the headers that affect a request.
 //!
-//! A tag is `"V"` with V a decimal version without leading zeros. Weak tags, lists and everything
-//! else are refused: guessing at a condition would make it advisory.
+//! An entity tag is `"V"`, where V is a decimal version without leading zeros. Write conditions
+//! reject weak tags, lists and anything else, because guessing at a condition would make it
+//! unreliable.
 
 use std::time::Duration;
 
@@ -9,43 +10,43 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Epoch of the ring that the sender works with; 0 before the cluster was founded.
+/// The sender's ring epoch; 0 before bootstrap.
 pub const KV_RING_EPOCH: HeaderName = HeaderName::from_static("kv-ring-epoch");
 /// Partition of the key, decimal.
 pub const KV_PARTITION: HeaderName = HeaderName::from_static("kv-partition");
 /// Name of the node that executed the request.
 pub const KV_SERVED_BY: HeaderName = HeaderName::from_static("kv-served-by");
-/// `direct` in a request: answer 421 instead of forwarding.
+/// `direct` in a request: return 421 instead of forwarding.
 pub const KV_ROUTE: HeaderName = HeaderName::from_static("kv-route");
-/// Consistency of an answer, where it is weaker than linearizable.
+/// The consistency level of a response, if it is weaker than linearizable.
 pub const KV_CONSISTENCY: HeaderName = HeaderName::from_static("kv-consistency");
-/// Upper bound of a stale answer's age in milliseconds.
+/// Upper bound on the age of a stale response, in milliseconds.
 pub const KV_STALENESS_MS: HeaderName = HeaderName::from_static("kv-staleness-ms");
-/// Milliseconds for which the sender of a request waits for the answer. A node that finds no leader in
-/// less says so in time, instead of being given up as silent.
+/// How long the sender waits for the response, in milliseconds. A node that finds no leader
+/// responds before this timeout, so that the sender does not consider it unreachable.
 pub const KV_TIMEOUT_MS: HeaderName = HeaderName::from_static("kv-timeout-ms");
-/// Names a write, so that it can be sent again without being applied twice.
+/// Identifies a write, so that it can be retried without being applied twice.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
-/// Seconds for which a write with an `Idempotency-Key` is remembered.
+/// How long the `Idempotency-Key` of a write is kept, in seconds.
 pub const KV_IDEMPOTENCY_WINDOW: HeaderName = HeaderName::from_static("kv-idempotency-window");
-/// `true`: the answer is that to an earlier request with the same `Idempotency-Key`.
+/// `true` if the response is replayed from an earlier request with the same `Idempotency-Key`.
 pub const KV_IDEMPOTENT_REPLAY: HeaderName = HeaderName::from_static("kv-idempotent-replay");
-/// When the value expires, in unix milliseconds.
+/// When the value expires, in Unix milliseconds.
 pub const KV_EXPIRES_AT: HeaderName = HeaderName::from_static("kv-expires-at");
 
 /// Content type of a value stored without one.
 pub const CONTENT_TYPE_DEFAULT: &str = "application/octet-stream";
-/// Content type of error answers.
+/// Content type of error responses.
 pub const CONTENT_TYPE_PROBLEM: &str = "application/problem+json";
 
-/// Condition of a write, decided where the write is applied.
+/// The condition of a write, evaluated atomically when the write is applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Precondition {
-    /// Write in any case.
+    /// Write unconditionally.
     #[default]
     None,
-    /// Only if the key is absent (`If-None-Match: *`).
+    /// Only if the key does not exist (`If-None-Match: *`).
     Absent,
     /// Only if the key exists (`If-Match: *`).
     Exists,
@@ -53,47 +54,47 @@ pub enum Precondition {
     Version(u64),
 }
 
-/// Condition of a read: whether the caller needs the value at all.
+/// The condition under which a read omits the value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadCondition {
     /// Always send the value.
     #[default]
     None,
-    /// Answer 304 if the key has this version (`If-None-Match: "V"`).
+    /// Return 304 if the key has this version (`If-None-Match: "V"`).
     NotVersion(u64),
-    /// Answer 304 if the key exists (`If-None-Match: *`).
+    /// Return 304 if the key exists (`If-None-Match: *`).
     NotExists,
 }
 
-/// What a reader has already, and need not be sent again.
+/// The versions that a reader already has, from `If-None-Match`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KnownVersions {
     any: bool,
     versions: Vec<u64>,
 }
 
-/// Which of a key's states a read may return.
+/// The consistency level of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Consistency {
     /// The latest acknowledged state.
     #[default]
     Linearizable,
-    /// What any replica has applied.
+    /// The state that any one replica has applied, which may be out of date.
     Stale,
 }
 
-/// What a node does with a request that another node leads.
+/// What a node does with a request for a partition that it does not lead.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RouteMode {
-    /// Pass it on.
+    /// Forward the request to the leader.
     #[default]
     Forward,
-    /// Refuse it and name the leader (`KV-Route: direct`).
+    /// Reject the request and name the leader (`KV-Route: direct`).
     Direct,
 }
 
-/// Why a condition header was refused.
+/// Why a condition header was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConditionError {
     /// A weak tag: versions are compared exactly.
@@ -103,25 +104,25 @@ pub enum ConditionError {
         header: HeaderName,
     },
     /// More than one tag, in one header or in several.
-    #[error("`{header}` has more than one tag; give exactly one")]
+    #[error("`{header}` has more than one tag; send exactly one")]
     List {
         /// The header's name.
         header: HeaderName,
     },
     /// Neither `*` nor a quoted decimal version.
-    #[error("`{header}` is neither `*` nor a version in double quotes")]
+    #[error("`{header}` must be `*` or a version in double quotes")]
     Malformed {
         /// The header's name.
         header: HeaderName,
     },
     /// Both `If-Match` and `If-None-Match`.
-    #[error("`if-match` and `if-none-match` exclude each other")]
+    #[error("`if-match` and `if-none-match` are mutually exclusive")]
     Both,
     /// `If-None-Match: "V"` on a write; only `*` is meaningful there.
-    #[error("a write takes `if-none-match: *` only; use `if-match` for a version")]
+    #[error("writes support only `if-none-match: *`; use `if-match` to require a version")]
     NoneMatchVersion,
-    /// A header that this call does not take.
-    #[error("`{header}` does not apply to this call")]
+    /// A header that this request does not support.
+    #[error("`{header}` is not supported for this request")]
     NotApplicable {
         /// The header's name.
         header: HeaderName,
@@ -149,7 +150,7 @@ impl Precondition {
         }
     }
 
-    /// Parses the conditions of a `DELETE`, which takes `If-Match` alone.
+    /// Parses the conditions of a `DELETE`, which supports only `If-Match`.
     pub fn for_delete(headers: &HeaderMap) -> Result<Self, ConditionError> {
         if headers.contains_key(header::IF_NONE_MATCH) {
             return Err(ConditionError::NotApplicable { header: header::IF_NONE_MATCH });
@@ -169,8 +170,8 @@ impl Precondition {
 }
 
 impl KnownVersions {
-    /// Parses the condition of a `GET` or `HEAD`, which takes `If-None-Match` alone. Caches and gateways weaken
-    /// tags and list several, also such as are not from here.
+    /// Parses the condition of a `GET` or `HEAD`, which supports only `If-None-Match`. Weak tags,
+    /// lists and foreign tags are accepted, because caches and gateways send them.
     pub fn of(headers: &HeaderMap) -> Result<Self, ConditionError> {
         if headers.contains_key(header::IF_MATCH) {
             return Err(ConditionError::NotApplicable { header: header::IF_MATCH });
@@ -193,7 +194,7 @@ impl KnownVersions {
         Ok(known)
     }
 
-    /// Whether a key that exists with `version` is answered with 304.
+    /// Whether a read of a key with this `version` returns 304.
     #[must_use]
     pub fn contains(&self, version: u64) -> bool {
         self.any || self.versions.contains(&version)
@@ -226,7 +227,7 @@ impl RouteMode {
     }
 }
 
-/// Parses `KV-Timeout-Ms`; `Err` if it is there and no positive number of milliseconds.
+/// Parses `KV-Timeout-Ms`; `Err` if it is present but not a positive number of milliseconds.
 pub fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, HeaderValue> {
     let Some(value) = headers.get(KV_TIMEOUT_MS) else {
         return Ok(None);

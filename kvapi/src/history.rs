@@ -1,7 +1,7 @@
-//! Which cluster a request is meant for.
+//! Identifies the cluster that a request is meant for.
 //!
-//! Another cluster can appear at the same addresses, and a recovery can drop acknowledged writes. A tool that takes
-//! either for the cluster that it knew may destroy the last copy of the data.
+//! Another cluster can appear at the same addresses, and a recovery can drop acknowledged writes. A
+//! tool that does not notice either may destroy the last copy of the data.
 
 use std::fmt;
 
@@ -23,7 +23,7 @@ pub struct History {
 }
 
 impl History {
-    /// A cluster after so many recoveries, or after any number.
+    /// Identifies a cluster after this many recoveries, or after any number if `None`.
     #[must_use]
     pub fn new(cluster: u128, recoveries: Option<u64>) -> Self {
         Self { cluster, recoveries }

@@ -1,4 +1,4 @@
-//! The keys that are read and written most: the body of `/v1/admin/hot-keys`.
+//! The most frequently read and written keys: the body of `/v1/admin/hot-keys`.
 
 use placement::PartitionId;
 use serde::{Deserialize, Serialize};
@@ -7,7 +7,8 @@ use utoipa::ToSchema;
 /// Path of [`HotKeys`].
 pub const HOT_KEYS_PATH: &str = "/v1/admin/hot-keys";
 
-/// The answer of `GET /v1/admin/hot-keys`: the hottest keys of about the last minute, the hottest first.
+/// The response to `GET /v1/admin/hot-keys`: the hottest keys of roughly the last minute, hottest
+/// first.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct HotKeys {
     /// By reads.
@@ -16,24 +17,24 @@ pub struct HotKeys {
     pub writes: Vec<HotKey>,
     /// By bytes read and written.
     pub bytes: Vec<HotKey>,
-    /// Nodes that did not answer; what they served is missing.
+    /// Nodes that did not respond. Their traffic is not included.
     pub silent: Vec<String>,
 }
 
-/// How much a key is used.
+/// The load on one key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct HotKey {
-    /// The key, if it is text.
+    /// The key, if it is valid UTF-8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// The key in base64, if it is not.
+    /// The key in base64, if it is not valid UTF-8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_b64: Option<String>,
-    /// Its partition.
+    /// The key's partition.
     #[schema(value_type = u32)]
     pub partition: PartitionId,
-    /// Reads, writes or bytes per second, at least.
+    /// Lower bound of the reads, writes or bytes per second.
     pub per_second: f64,
-    /// The same, at most: rare keys are not counted one by one.
+    /// Upper bound of the same rate. Rarely used keys are not counted individually.
     pub at_most: f64,
 }

@@ -1,13 +1,13 @@
-//! What the ring and placement calls answer: `GET /v1/ring` and `GET /v1/locate/{key}`.
+//! The responses to `GET /v1/ring` and `GET /v1/locate/{key}`.
 //!
-//! The snapshot inside verifies itself when it is parsed. The directory is a view of addresses and
-//! health; it decides nothing, and changes without a new epoch.
+//! The ring snapshot is verified when it is parsed. The directory lists addresses and health. It
+//! does not affect placement, and it changes without a new epoch.
 
 use placement::{Epoch, NodeId, NodeName, OwnerRole, PartitionId, RingSnapshot, Zone};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The answer of `GET /v1/ring`.
+/// The response to `GET /v1/ring`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct RingDocument {
     /// The published ring; parsing it verifies its checksum.
@@ -20,7 +20,7 @@ pub struct RingDocument {
 /// Addresses and live states of all nodes, members and spares.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Directory {
-    /// Grows with each change of the directory.
+    /// Increases with each change to the directory.
     pub revision: u64,
     /// The nodes, ordered by name.
     pub nodes: Vec<DirectoryNode>,
@@ -29,7 +29,7 @@ pub struct Directory {
 /// One node of the directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DirectoryNode {
-    /// Identity, made with the data directory.
+    /// Node ID, generated when the data directory is created.
     #[schema(value_type = String, format = "uuid")]
     pub id: NodeId,
     /// Name, unique among members.
@@ -42,27 +42,27 @@ pub struct DirectoryNode {
     pub weight: u32,
     /// `host:port` of the HTTP API.
     pub client_address: String,
-    /// `host:port` where nodes talk to each other.
+    /// `host:port` for traffic between nodes.
     pub peer_address: String,
-    /// Health as the leader of group 0 sees it.
+    /// Health as seen by the leader of the membership service.
     pub health: Health,
 }
 
-/// Health of a node; it moves no data and grants no authority.
+/// The health of a node. It does not determine ownership or leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Health {
-    /// Heartbeats arrive and its disk syncs.
+    /// Heartbeats arrive and the node's disk syncs.
     Up,
-    /// Heartbeats are missing for long.
+    /// Heartbeats have been missing for a long time.
     Down,
-    /// Some heartbeats are missing, or nobody has judged yet.
+    /// Some heartbeats are missing, or the node has not been assessed yet.
     #[default]
     #[serde(other)]
     Suspect,
 }
 
-/// The answer of `GET /v1/locate/{key}`.
+/// The response to `GET /v1/locate/{key}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LocateAnswer {
     /// `xxh3-64` of the key's tag, or of the whole key if it has none.
@@ -70,41 +70,41 @@ pub struct LocateAnswer {
     /// The key's partition.
     #[schema(value_type = u32)]
     pub partition: PartitionId,
-    /// Epoch of the ring that says so.
+    /// Epoch of the ring used for the lookup.
     #[schema(value_type = u64)]
     pub epoch: Epoch,
     /// The owners in clockwise order, the primary first.
     pub owners: Vec<OwnerHint>,
-    /// The leader that the answering node knows, if any.
+    /// The leader, if the responding node knows it.
     pub leader: Option<LeaderHint>,
 }
 
-/// An owner of a partition by some node's ring.
+/// An owner of a partition, according to the responding node's ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OwnerHint {
     /// The owner.
     #[schema(value_type = String, format = "uuid")]
     pub node: NodeId,
-    /// Its name.
+    /// The node's name.
     #[schema(value_type = String)]
     pub name: NodeName,
-    /// Its failure domain.
+    /// The node's zone.
     #[schema(value_type = String)]
     pub zone: Zone,
-    /// Primary or further replica.
+    /// Whether the owner is the primary or another replica.
     #[schema(value_type = String)]
     pub role: OwnerRole,
     /// `host:port` of its HTTP API.
     pub client_address: String,
 }
 
-/// The leader that a node knows; a hint, as it may have moved since.
+/// The leader known to a node. This is a hint: leadership may have moved since.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaderHint {
     /// The leader.
     #[schema(value_type = String, format = "uuid")]
     pub node: NodeId,
-    /// Its name.
+    /// The node's name.
     #[schema(value_type = String)]
     pub name: NodeName,
     /// `host:port` of its HTTP API.

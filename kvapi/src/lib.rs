@@ -1,11 +1,11 @@
-//! The HTTP face of ringkv as types: what the server and its clients agree on, and a typed client
-//! that routes by the ring on its own.
+//! The types of ringkv's HTTP API, shared by the server and its clients, and a typed client that
+//! uses the ring to route requests.
 //!
 //! Invariants:
-//! - nothing here decides who may write; the ring only says where to send a request first;
-//! - what comes from the wire is parsed into these types once, and refused with a typed reason;
-//! - the client re-sends a write only after an explicit `not_applied`, when no byte was sent, or under the name that it
-//!   had: then it takes effect once.
+//! - Nothing here decides who may write. The ring only determines where a request is sent first.
+//! - Input from the wire is parsed into these types once, or rejected with a typed error.
+//! - The client retries a write only after an explicit `not_applied`, if no byte was sent, or with
+//!   the same idempotency key, so that it is applied once.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 

@@ -1,6 +1,6 @@
-//! Moments in words, the same for the server's hints and the command line.
+//! Timestamp formatting, shared by the server's hints and the command line.
 
-/// A moment given in unix milliseconds, in UTC to the second.
+/// Formats Unix milliseconds as a UTC time, to the second.
 #[must_use]
 pub fn utc(unix_ms: u64) -> String {
     let seconds = unix_ms / 1000;

@@ -1,19 +1,19 @@
-//! Keys in URL paths: raw bytes to path and back, without any normalisation.
+//! Encoding of keys in URL paths, without any normalisation.
 //!
-//! A key is the rest of the *raw* path, percent-decoded to bytes. `+` is a plus sign, `/` and `//`
-//! and `..` are ordinary bytes, and an escape that is not two hexadecimal digits is refused.
-//! Every call also exists with the key as unpadded base64url, for keys that URL libraries rewrite.
+//! A key is the rest of the *raw* path, percent-decoded to bytes. `+` is a plus sign, and `/`, `//`
+//! and `..` are ordinary bytes. An escape without two hexadecimal digits is rejected. Every
+//! endpoint also accepts the key as unpadded base64url, for keys that URL libraries would rewrite.
 
 use base64::Engine;
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, general_purpose::NO_PAD};
 use bytes::Bytes;
 
-/// Longest key in bytes.
+/// Maximum key size in bytes.
 pub const KEY_BYTES_MAX: usize = 4096;
-/// Longest value in bytes unless a node is configured otherwise.
+/// Default maximum value size in bytes.
 pub const VALUE_BYTES_MAX_DEFAULT: usize = 1 << 20;
-/// Longest value in bytes that a node can be configured to take.
+/// The largest value size limit that a node can be configured with, in bytes.
 pub const VALUE_BYTES_MAX_CAP: usize = 16 << 20;
 
 /// Path prefix of key calls with a percent-encoded key.
@@ -29,14 +29,14 @@ pub const LOCATE64_PREFIX: &str = "/v1/locate64/";
 /// of key exceed the 8 KiB request line that many proxies stop at, four thirds do not.
 const PERCENT_BYTES_MAX: usize = 4096;
 
-/// Why a path names no key.
+/// Why a path does not contain a valid key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyPathError {
     /// Nothing follows the prefix.
-    #[error("the key is empty; keys have 1 to {KEY_BYTES_MAX} bytes")]
+    #[error("the key is empty; keys must be 1 to {KEY_BYTES_MAX} bytes long")]
     Empty,
     /// The decoded key has more than [`KEY_BYTES_MAX`] bytes.
-    #[error("the key has {bytes} bytes; keys have at most {KEY_BYTES_MAX}")]
+    #[error("the key is {bytes} bytes long; the limit is {KEY_BYTES_MAX}")]
     TooLong {
         /// Length of the decoded key.
         bytes: usize,
@@ -48,20 +48,20 @@ pub enum KeyPathError {
         at: usize,
     },
     /// The key of a base64 path is not canonical base64url.
-    #[error("the key is not base64url")]
+    #[error("the key is not valid base64url")]
     BadBase64,
 }
 
-/// What a key path is for.
+/// The endpoint that a key path addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyCall {
     /// Read or write the key.
     Kv,
-    /// Ask where the key lives.
+    /// Locate the key.
     Locate,
 }
 
-/// How a key is written in a path.
+/// How a key is encoded in a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyEncoding {
     /// `%`-escapes of raw bytes.
@@ -70,19 +70,19 @@ pub enum KeyEncoding {
     Base64Url,
 }
 
-/// A raw path taken apart: the call, and the key still encoded.
+/// A raw path, split into the endpoint and the encoded key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyPath<'a> {
-    /// What the path is for.
+    /// The endpoint.
     pub call: KeyCall,
-    /// How the key is written.
+    /// How the key is encoded.
     pub encoding: KeyEncoding,
-    /// The key as it stands in the path.
+    /// The key as it appears in the path.
     pub encoded: &'a str,
 }
 
 impl<'a> KeyPath<'a> {
-    /// Takes a raw URI path (no query) apart; `None` if it is not the path of a key.
+    /// Splits a raw URI path without its query; `None` if it is not a key path.
     pub fn split(raw_path: &'a str) -> Option<Self> {
         let routes = [
             (KV_PREFIX, KeyCall::Kv, KeyEncoding::Percent),
@@ -124,7 +124,7 @@ pub fn decode_key(encoded: &str) -> Result<Bytes, KeyPathError> {
     Ok(Bytes::from(key))
 }
 
-/// Whether a query is percent-encoded text. Libraries read what is not as something else, without a word.
+/// Whether a query is valid percent-encoded UTF-8. Libraries silently misread other input.
 pub fn is_encoded_text(query: &str) -> bool {
     let mut text = Vec::new();
     !query.contains('%')
@@ -175,12 +175,12 @@ pub fn kv_path(key: &[u8]) -> String {
     key_path(key, KV_PREFIX, KV64_PREFIX)
 }
 
-/// The path that asks where `key` lives.
+/// The path that locates `key`.
 pub fn locate_path(key: &[u8]) -> String {
     key_path(key, LOCATE_PREFIX, LOCATE64_PREFIX)
 }
 
-/// `key` as base64url without padding, as batches and pages of keys carry it.
+/// Encodes `key` as base64url without padding, as used in batches and scans.
 pub fn encode_key64(key: &[u8]) -> String {
     BASE64.encode(key)
 }

@@ -31,7 +31,7 @@ pub const ORDER_PATH: &str = "/v1/admin/migrations/order";
 /// Path of [`ClusterSettings`] and [`SettingsRequest`].
 pub const SETTINGS_PATH: &str = "/v1/admin/settings";
 
-/// A change of membership, with nodes by their names.
+/// A membership change. Nodes are identified by name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "change", rename_all = "snake_case", deny_unknown_fields)]
 pub enum ChangeRequest {
@@ -47,15 +47,15 @@ pub enum ChangeRequest {
         #[schema(value_type = Name)]
         node: NodeName,
     },
-    /// A dead member is removed; the copies that it held are made anew from the others. A node outside the
-    /// ring needs no plan: see [`RemoveNodeRequest`].
+    /// A dead member is removed, and its replicas are rebuilt from the remaining ones. A node
+    /// outside the ring needs no plan: see [`RemoveNodeRequest`].
     Remove {
         /// The member.
         #[schema(value_type = Name)]
         node: NodeName,
     },
-    /// A spare takes exactly what a member has. With one name twice the member is given up as lost,
-    /// and the new node takes its place that has registered under its name.
+    /// A spare takes over exactly the replicas of a member. If both names are the same, the member
+    /// is evicted and replaced by the new node that registered under its name.
     Replace {
         /// The member.
         #[schema(value_type = Name)]
@@ -64,19 +64,19 @@ pub enum ChangeRequest {
         #[schema(value_type = Name)]
         new: NodeName,
     },
-    /// A member's share becomes another.
+    /// A member's weight changes.
     Reweight {
         /// The member.
         #[schema(value_type = Name)]
         node: NodeName,
-        /// Its weight from now on.
+        /// The new weight.
         #[schema(minimum = 1)]
         weight: u32,
     },
 }
 
-/// The body of `POST /v1/admin/plan/stage`: the changes are checked together, with what is staged
-/// already, before any of them is staged.
+/// The body of `POST /v1/admin/plan/stage`. The changes are validated together with those already
+/// staged before any of them is staged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StageRequest {
@@ -85,13 +85,13 @@ pub struct StageRequest {
     pub changes: Vec<ChangeRequest>,
 }
 
-/// The body of `POST /v1/admin/plan/clear`: forgets all that is staged.
+/// The body of `POST /v1/admin/plan/clear`, which discards all staged changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ClearRequest {}
 
-/// The body of `POST /v1/admin/node/remove`: removes a node outside the ring, at once and for good. Its
-/// identity cannot join again.
+/// The body of `POST /v1/admin/node/remove`, which immediately and permanently removes a node that
+/// is outside the ring. Its node ID cannot join again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RemoveNodeRequest {
@@ -100,62 +100,63 @@ pub struct RemoveNodeRequest {
     pub node: NodeName,
 }
 
-/// The answer of `GET /v1/admin/plan`: what is staged, and what it leads to.
+/// The response to `GET /v1/admin/plan`: the staged changes and a preview of their plan.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct DraftAnswer {
-    /// The staged changes, in words.
+    /// Descriptions of the staged changes.
     pub changes: Vec<String>,
-    /// The plan that they make.
+    /// The resulting plan.
     pub preview: Option<PlanPreview>,
-    /// Why they make none.
+    /// Why the changes were rejected, if they were.
     pub refusal: Option<Remark>,
 }
 
-/// A rule or warning, with its stable name.
+/// A violated rule or a warning.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Remark {
-    /// Stable name.
+    /// Stable code.
     pub code: String,
-    /// What it means here.
+    /// Human-readable explanation.
     pub detail: String,
 }
 
 /// What a plan would do.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PlanPreview {
-    /// The epoch that it starts from.
+    /// The epoch that the plan starts from.
     #[schema(value_type = u64)]
     pub base_epoch: Epoch,
-    /// Names base, changes and target together.
+    /// A digest of the base ring, the changes and the target ring.
     pub digest: String,
-    /// Copies that are made.
+    /// Number of replicas to transfer.
     pub copies_moved: u64,
-    /// The fewest copies that any way to the new loads makes.
+    /// The minimum number of transfers that could reach the new distribution.
     pub copies_moved_min: u64,
     /// Partitions whose primary changes.
     pub primaries_moved: u64,
-    /// The fewest such changes.
+    /// The minimum number of primary changes that could reach the new distribution.
     pub primaries_moved_min: u64,
-    /// Bytes of all copies that are made, estimated.
+    /// Estimated total size of the transfers, in bytes.
     pub bytes_moved: u64,
-    /// Nodes that did not tell how much they hold, so that the bytes are too few, or whether it fits.
+    /// Nodes that did not report their sizes. The byte estimates may be too low, and their free
+    /// space is unchecked.
     pub silent: Vec<String>,
-    /// Seconds until the new ring is in use, estimated: copies at the throttle in force, verification and
-    /// publication. None if the throttle is 0.
+    /// Estimated seconds until the new ring is in use: transfers at the current throttle,
+    /// verification and publication. Absent if the throttle is 0.
     pub seconds_at_throttle: Option<u64>,
-    /// Copies by source and target.
+    /// Transfers by source and target.
     pub flows: Vec<Flow>,
     /// What each node gains and loses.
     pub nodes: Vec<NodeChange>,
-    /// Before.
+    /// Balance and fault tolerance before the plan.
     pub before: Achieved,
-    /// After.
+    /// Balance and fault tolerance after the plan.
     pub after: Achieved,
-    /// What deserves attention.
+    /// Warnings to review before applying the plan.
     pub warnings: Vec<Remark>,
-    /// What may fail while the plan runs, and what that does.
+    /// The effects of failures while the plan runs.
     pub risks: Vec<String>,
-    /// The plan in force that can be rolled back until this one is applied, and not afterwards.
+    /// The current plan that can no longer be rolled back once this plan is applied.
     #[serde(default)]
     pub ends_rollback_of: Option<u64>,
     /// The unpublished plan that applying this one cancels.
@@ -163,16 +164,16 @@ pub struct PlanPreview {
     pub cancels: Option<u64>,
 }
 
-/// Copies from one node to another.
+/// The transfers from one node to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Flow {
-    /// Who is expected to be read from.
+    /// The expected source node.
     pub source: String,
-    /// Who receives.
+    /// The target node.
     pub target: String,
-    /// How many copies.
+    /// Number of replicas.
     pub copies: u32,
-    /// Their bytes, estimated.
+    /// Estimated size in bytes.
     pub bytes: u64,
 }
 
@@ -181,91 +182,92 @@ pub struct Flow {
 pub struct NodeChange {
     /// The node.
     pub node: String,
-    /// Its zone.
+    /// The node's zone.
     pub zone: String,
-    /// Copies now.
+    /// Replicas before the plan.
     pub copies_before: u32,
-    /// Copies afterwards.
+    /// Replicas after the plan.
     pub copies_after: u32,
-    /// Primaries now.
+    /// Primaries before the plan.
     pub primaries_before: u32,
-    /// Primaries afterwards.
+    /// Primaries after the plan.
     pub primaries_after: u32,
-    /// Bytes now, estimated.
+    /// Estimated bytes before the plan.
     pub bytes_before: u64,
-    /// Bytes afterwards, estimated.
+    /// Estimated bytes after the plan.
     pub bytes_after: u64,
-    /// Bytes that it receives, estimated. Until the grace ends it holds them beside all that it has.
+    /// Estimated bytes that the node receives. Until the grace period ends, it holds them in
+    /// addition to all its current data.
     pub bytes_gained: u64,
-    /// Its disk, if it told.
+    /// The node's disk space, if reported.
     pub disk: Option<DiskRoom>,
 }
 
-/// Room on a node's disk.
+/// Disk space on a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DiskRoom {
     /// Bytes that are free now.
     pub available: u64,
-    /// Bytes that are free when the copies are made.
+    /// Bytes that will be free after the transfers.
     pub available_after: u64,
     /// Bytes that the node keeps free.
     pub reserve: u64,
-    /// Bytes of the whole disk.
+    /// Disk size in bytes.
     pub total: u64,
 }
 
-/// How even and how safe a ring is.
+/// The balance and fault tolerance of a ring.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Achieved {
-    /// Copies per weight of the busiest node over the mean.
+    /// Replicas per unit of weight on the most loaded node, divided by the mean.
     pub copies_max_over_mean: f64,
-    /// Primaries per weight of the busiest node over the mean.
+    /// Primaries per unit of weight on the most loaded node, divided by the mean.
     pub primaries_max_over_mean: f64,
-    /// Copies per partition.
+    /// Replicas per partition.
     pub copies: u32,
-    /// Fewest zones that any partition lies in.
+    /// The smallest number of zones that any partition spans.
     pub zones_covered_min: u32,
-    /// Whether every partition goes on when any one node is lost.
+    /// Whether every partition stays available after the loss of any one node.
     pub survives_node_loss: bool,
-    /// Whether every partition goes on when any one zone is lost.
+    /// Whether every partition stays available after the loss of any one zone.
     pub survives_zone_loss: bool,
 }
 
-/// The body of `POST /v1/admin/plan/apply`: compare and set.
+/// The body of `POST /v1/admin/plan/apply`. The plan is applied only if both fields match.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ApplyRequest {
-    /// The epoch that must be in force.
+    /// The expected current epoch.
     #[schema(value_type = u64)]
     pub base_epoch: Epoch,
-    /// The digest that the draft must have.
+    /// The expected digest of the staged plan.
     pub digest: String,
 }
 
-/// The answer of an order that made a plan, or changed one.
+/// The response to a command that created or changed a plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanAnswer {
     /// The plan.
     pub plan: u64,
 }
 
-/// The answer of an order that makes no plan.
+/// The response to a command that creates no plan.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Done {}
 
-/// What can be done to a plan.
+/// A command for a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PlanAction {
-    /// Stop where it is.
+    /// Pause the plan.
     Pause,
-    /// Go on.
+    /// Resume a paused plan.
     Resume,
-    /// Give it up before its ring is published.
+    /// Cancel the plan before its ring is published.
     Cancel,
-    /// Go back to the ring before it, with every write made since.
+    /// Return to the previous ring, keeping all writes made since.
     Rollback,
-    /// End the grace: old copies go. Until the next release `finish` means the same.
+    /// End the grace period and delete the old replicas. `finish` is an alias until the next release.
     #[serde(alias = "finish")]
     EndGrace,
 }
@@ -274,80 +276,81 @@ pub enum PlanAction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PlanActionRequest {
-    /// What to do.
+    /// The command.
     pub order: PlanAction,
-    /// The plan; the last one unless given.
+    /// The plan ID (default: the latest plan).
     #[serde(default)]
     pub plan: Option<u64>,
 }
 
-/// The answer of `GET /v1/admin/migrations`: the plans on record, the newest first.
+/// The response to `GET /v1/admin/migrations`: the recorded plans, newest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Migrations {
     /// The plans.
     pub plans: Vec<PlanRecord>,
 }
 
-/// A plan as it is recorded.
+/// A recorded plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanRecord {
-    /// Its id.
+    /// The plan ID.
     pub id: u64,
     /// `changes`, or `rollback of plan N`.
     pub kind: String,
-    /// How far it is.
+    /// The plan's phase.
     pub phase: PlanPhase,
-    /// Why it was aborted.
+    /// Why the plan was aborted.
     pub reason: Option<String>,
-    /// Its changes, in words.
+    /// Descriptions of the plan's changes.
     pub changes: Vec<String>,
-    /// The epoch that it started from.
+    /// The epoch that the plan starts from.
     #[schema(value_type = u64)]
     pub base_epoch: Epoch,
-    /// The epoch that it published.
+    /// The epoch that the plan published.
     #[schema(value_type = Option<u64>)]
     pub epoch: Option<Epoch>,
-    /// When it was applied, in unix milliseconds.
+    /// When it was applied, in Unix milliseconds.
     pub applied_at: u64,
-    /// When it was published, in unix milliseconds.
+    /// When it was published, in Unix milliseconds.
     pub published_at: Option<u64>,
-    /// When it was finished or aborted, in unix milliseconds.
+    /// When it was finished or aborted, in Unix milliseconds.
     pub ended_at: Option<u64>,
-    /// Whether it is paused.
+    /// Whether the plan is paused.
     pub paused: bool,
-    /// Whether its copies are paused by a copy rate of 0.
+    /// Whether transfers are paused because the throttle is 0.
     #[serde(default)]
     pub copies_paused: bool,
-    /// When its grace ends, in unix milliseconds.
+    /// When the grace period ends, in Unix milliseconds.
     pub grace_ends_at: Option<u64>,
     /// Whether it can be rolled back now.
     #[serde(default)]
     pub can_roll_back: bool,
-    /// The fewest copies that any way to the new loads makes.
+    /// The minimum number of transfers that could reach the new distribution.
     pub copies_min: u64,
     /// Bytes copied so far.
     pub bytes_done: u64,
-    /// Bytes of all copies; those that have not begun are taken for as large as the others.
+    /// Total size of all transfers in bytes. Transfers that have not started are assumed to be as
+    /// large as the others.
     pub bytes_total: u64,
-    /// Bytes per second that are being copied.
+    /// Current transfer rate in bytes per second.
     pub bytes_per_second: u64,
-    /// Milliseconds until all copies are made; none while nothing is copied.
+    /// Estimated milliseconds until all transfers finish; absent while no data is being transferred.
     pub eta_ms: Option<u64>,
-    /// What is missing until it counts as finished.
+    /// The checks that must pass before the plan is finished.
     pub signals: Option<SignalsRecord>,
-    /// Its moves, by partition.
+    /// The plan's moves, sorted by partition.
     pub moves: Vec<MoveRecord>,
 }
 
 impl PlanRecord {
-    /// Whether its ring is in force and every group that has a majority has its new voters.
+    /// Whether the plan's ring is published and every group with a majority has its new voters.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         let is_done = |moved: &MoveRecord| moved.is_serving() || moved.lacks_majority;
         self.phase == PlanPhase::Published && self.moves.iter().all(is_done)
     }
 
-    /// Moves that are in this step, or held up at it.
+    /// The moves that are in this step or blocked at it.
     pub fn at(&self, step: MoveStage) -> impl Iterator<Item = &MoveRecord> {
         self.moves.iter().filter(move |moved| moved.step == Some(step))
     }
@@ -364,10 +367,10 @@ impl PlanRecord {
     }
 }
 
-/// What must be true of the cluster before a plan counts as finished.
+/// The checks that must pass before a plan is finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SignalsRecord {
-    /// Whether all pass.
+    /// Whether all checks pass.
     pub pass: bool,
     /// Nodes that have not adopted the epoch.
     pub nodes_behind: u32,
@@ -375,58 +378,59 @@ pub struct SignalsRecord {
     pub under_replicated: u32,
     /// Log entries that followers lack.
     pub backlog: u64,
-    /// Share of requests sent by an outdated route, per mille.
+    /// Share of requests sent using an outdated route, per thousand.
     pub misrouted_per_mille: u32,
     /// Moves whose owners have not been compared after the swap.
     pub unverified: u32,
-    /// Old copies that are not destroyed.
+    /// Old replicas that have not been deleted yet.
     pub copies_left: u32,
 }
 
-/// A move as it is recorded.
+/// A recorded move.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MoveRecord {
-    /// Its number in the plan.
+    /// The move's number within the plan.
     pub number: u32,
     /// The partition.
     #[schema(value_type = u32)]
     pub partition: PartitionId,
-    /// Name of the node that gains a copy.
+    /// Name of the node that gains a replica.
     pub gain: Option<String>,
-    /// Name of the node that loses one.
+    /// Name of the node that loses a replica.
     pub lose: Option<String>,
-    /// Where it is.
+    /// The move's stage.
     pub stage: MoveStage,
-    /// The step that it is in or held up at; none when it has ended.
+    /// The step that the move is in or blocked at; absent once it has ended.
     pub step: Option<MoveStage>,
-    /// Why it is blocked or was aborted.
+    /// Why the move is blocked or was aborted.
     pub reason: Option<String>,
-    /// Whether a majority of the partition's replicas is down: the rest of the plan does not wait for it.
+    /// Whether a majority of the partition's replicas is down. If so, the rest of the plan does not
+    /// wait for this move.
     #[serde(default)]
     pub lacks_majority: bool,
-    /// When it came to its stage, in unix milliseconds.
+    /// When the move entered its stage, in Unix milliseconds.
     pub since: u64,
     /// Bytes copied.
     pub bytes_done: u64,
-    /// Bytes in all; 0 while unknown.
+    /// Total bytes to transfer; 0 while unknown.
     pub bytes_total: u64,
-    /// Bytes per second.
+    /// Current transfer rate in bytes per second.
     pub bytes_per_second: u64,
-    /// Milliseconds until its copy is made; none while nothing is copied.
+    /// Estimated milliseconds until the transfer finishes; absent while no data is being transferred.
     pub eta_ms: Option<u64>,
-    /// Attempts that failed.
+    /// Number of failed attempts.
     pub failures: u32,
-    /// What went wrong last.
+    /// The most recent error.
     pub last_error: Option<String>,
-    /// When it is tried again, in unix milliseconds.
+    /// When the move is retried, in Unix milliseconds.
     pub retry_at: Option<u64>,
-    /// The log index that the copy must have applied before it may count.
+    /// The log index that the new replica must apply before it counts as caught up.
     pub watermark: Option<u64>,
-    /// The gate passed before publication.
+    /// The verification that passed before publication.
     pub gate: Option<GateRecord>,
-    /// Agreement of all owners after the cut-over.
+    /// The verification of all owners after the cut-over.
     pub after_swap: Option<GateRecord>,
-    /// Whether a replica of a move that was given up waits to be destroyed.
+    /// Whether a replica of an aborted move is waiting to be deleted.
     pub residue: bool,
 }
 
@@ -438,7 +442,7 @@ impl MoveRecord {
     }
 }
 
-/// Agreement of digests at one index.
+/// A successful verification: the replicas had the same digest at one log index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GateRecord {
     /// The log index.
@@ -447,137 +451,138 @@ pub struct GateRecord {
     pub digest: String,
 }
 
-/// The answer of `GET /v1/admin/migrations/why`.
+/// The response to `GET /v1/admin/migrations/why`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct WhyAnswer {
-    /// With `partition`: its moves, the newest plan first.
+    /// With `partition`: the partition's moves, newest plan first.
     pub moves: Vec<Why>,
-    /// Without: what the moves of the plan that have not ended wait for, the most frequent first.
+    /// Without `partition`: what the plan's unfinished moves are waiting for, most frequent first.
     #[serde(default)]
     pub causes: Vec<Cause>,
-    /// Without: what the plan as a whole waits for, where no move does.
+    /// Without `partition`: what the plan itself is waiting for, if no move is waiting.
     #[serde(default)]
     pub plan: Option<PlanWhy>,
 }
 
-/// Why a plan is where it is.
+/// The explanation of a plan's current phase.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanWhy {
     /// The plan.
     pub plan: u64,
-    /// How far it is.
+    /// The plan's phase.
     pub phase: PlanPhase,
-    /// What it waits for.
+    /// What the plan is waiting for.
     pub reason: String,
-    /// The command that takes it on.
+    /// The suggested command, if any.
     pub command: Option<String>,
 }
 
-/// Something that moves of a plan wait for.
+/// A reason why moves of a plan are waiting.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Cause {
     /// The plan.
     pub plan: u64,
     /// The stage of these moves.
     pub stage: MoveStage,
-    /// What they wait for.
+    /// What the moves are waiting for.
     pub reason: String,
-    /// The command that takes them on.
+    /// The suggested command, if any.
     pub command: Option<String>,
-    /// How many wait.
+    /// Number of waiting moves.
     pub moves: u32,
-    /// The partitions of the first of them.
+    /// The partitions of the first few moves.
     #[schema(value_type = Vec<u32>)]
     pub partitions: Vec<PartitionId>,
 }
 
-/// A plan at a glance, for status pages.
+/// A summary of a plan, for status pages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanSummary {
-    /// Its id.
+    /// The plan ID.
     pub id: u64,
     /// `changes`, or `rollback of plan N`.
     pub kind: String,
-    /// Its changes, in words.
+    /// Descriptions of the plan's changes.
     pub changes: Vec<String>,
-    /// How far it is.
+    /// The plan's phase.
     pub phase: PlanPhase,
-    /// Whether it is paused.
+    /// Whether the plan is paused.
     pub paused: bool,
     /// How many moves there are in each stage.
     #[schema(value_type = BTreeMap<String, u32>)]
     pub stages: BTreeMap<MoveStage, u32>,
     /// Bytes copied so far.
     pub bytes_done: u64,
-    /// Bytes of all copies, as far as known.
+    /// Total size of all transfers in bytes, as far as known.
     pub bytes_total: u64,
-    /// Milliseconds until all copies are made; none while nothing is copied.
+    /// Estimated milliseconds until all transfers finish; absent while no data is being transferred.
     pub eta_ms: Option<u64>,
-    /// When its grace ends, in unix milliseconds.
+    /// When the grace period ends, in Unix milliseconds.
     pub grace_ends_at: Option<u64>,
-    /// What is missing until it counts as finished.
+    /// The checks that must pass before the plan is finished.
     pub signals: Option<SignalsRecord>,
 }
 
-/// Why a move is where it is.
+/// The explanation of a move's current stage.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Why {
-    /// Its plan.
+    /// The plan ID.
     pub plan: u64,
     /// The move.
     pub record: MoveRecord,
-    /// What it waits for.
+    /// What the move is waiting for.
     pub reason: String,
-    /// The command that takes it on.
+    /// The suggested command, if any.
     pub command: Option<String>,
 }
 
-/// The answer of `GET /v1/admin/settings`.
+/// The response to `GET /v1/admin/settings`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterSettings {
-    /// Bytes per second of copies, in and out of each node; 0 pauses them.
+    /// Transfer rate limit into and out of each node, in bytes per second; 0 pauses transfers.
     pub copy_bytes_per_second: u64,
-    /// Moves that may copy at a time, to a node and from a node.
+    /// Maximum number of concurrent transfers to a node, and from a node.
     pub moves_per_node: u32,
-    /// Milliseconds for which old owners follow after a cut-over.
+    /// The grace period in milliseconds: how long old owners keep replicating after a cut-over.
     pub grace_ms: u64,
-    /// Milliseconds after which the copies of a node that is down are restored on other nodes; 0 for never.
+    /// Milliseconds that a node must be down before its replicas are rebuilt on other nodes; 0
+    /// disables automatic repair.
     #[serde(default)]
     pub repair_after_ms: u64,
-    /// Nodes that decide about membership, where there are enough: 3 or 5.
+    /// Number of voters in the membership service, if there are enough nodes: 3 or 5.
     #[serde(default)]
     pub membership_voters: u32,
-    /// Milliseconds after which the copies of a partition are compared again; 0 for on order only.
+    /// Milliseconds between scrubs of a partition; 0 disables periodic scrubs.
     #[serde(default)]
     pub scrub_every_ms: u64,
 }
 
-/// The body of `POST /v1/admin/settings`; what is left out stays.
+/// The body of `POST /v1/admin/settings`. Omitted settings are unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SettingsRequest {
-    /// Bytes per second of copies.
+    /// Transfer rate limit per node, in bytes per second.
     #[serde(default)]
     pub copy_bytes_per_second: Option<u64>,
-    /// Moves at a time per node.
+    /// Maximum number of concurrent transfers to a node, and from a node.
     #[serde(default)]
     #[schema(minimum = 1)]
     pub moves_per_node: Option<u32>,
-    /// The grace, in milliseconds.
+    /// The grace period in milliseconds: how long old owners keep replicating after a cut-over.
     #[serde(default)]
     #[schema(maximum = 3_153_600_000_000_u64)]
     pub grace_ms: Option<u64>,
-    /// Milliseconds after which the copies of a node that is down are restored on other nodes; 0 for never, else at
-    /// least 1000.
+    /// Milliseconds that a node must be down before its replicas are rebuilt on other nodes: at
+    /// least 1000, or 0 to disable automatic repair.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 3_153_600_000_000_u64)]
     pub repair_after_ms: Option<u64>,
-    /// Nodes that decide about membership: 3 or 5.
+    /// Number of voters in the membership service, if there are enough nodes: 3 or 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 3, maximum = 5)]
     pub membership_voters: Option<u32>,
-    /// Milliseconds after which the copies of a partition are compared again; 0 for on order only, else at least a
-    /// minute.
+    /// Milliseconds between scrubs of a partition: at least one minute, or 0 to disable periodic
+    /// scrubs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(maximum = 3_153_600_000_000_u64)]
     pub scrub_every_ms: Option<u64>,

@@ -1,7 +1,7 @@
-//! Error answers: RFC 9457 problems with a stable code and, always, the request's outcome.
+//! Error responses: RFC 9457 problem documents with a stable code and the request's outcome.
 //!
-//! One exhaustive function maps a code to its status, title, outcome and advice; the fields of a
-//! single answer may then differ from the defaults. A client tolerates codes it does not know.
+//! One exhaustive function maps each code to its status, title, outcome and retry advice. An
+//! individual response may override these defaults. Clients tolerate unknown codes.
 
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, ETAG, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
@@ -16,31 +16,31 @@ use crate::kv::{LeaderHint, OwnerHint};
 /// Prefix of a problem's `type`; the code follows.
 pub const TYPE_PREFIX: &str = "urn:ringkv:problem:";
 
-/// Whether the request had an effect.
+/// Whether the request was applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It was applied, once.
+    /// The request was applied exactly once.
     Applied,
-    /// It was not applied and will not be.
+    /// The request was not applied and never will be.
     NotApplied,
-    /// It may have been applied, or may still be.
+    /// The request may have been applied, or may still be.
     #[default]
     #[serde(other)]
     Unknown,
 }
 
-/// What a caller may do about a problem.
+/// Whether and how the request can be retried.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Retry {
-    /// Send the same request again.
+    /// The request is safe to retry.
     Safe,
-    /// Send it again only with the `Idempotency-Key` it had.
+    /// Retry only with the same `Idempotency-Key`.
     SameIdempotencyKey,
-    /// Read the key first, then decide.
+    /// Read the key before deciding whether to retry.
     ReadFirst,
-    /// Sending it again unchanged does not help.
+    /// Retrying the same request will not help.
     #[default]
     #[serde(other)]
     No,
@@ -48,7 +48,7 @@ pub enum Retry {
 
 macro_rules! problem_codes {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)+) => {
-        /// Stable names of everything that goes wrong.
+        /// Stable error codes.
         #[derive(
             Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema,
         )]
@@ -65,7 +65,7 @@ macro_rules! problem_codes {
             /// Every code that a server sends.
             pub const ALL: &'static [Self] = &[$(Self::$name),+];
 
-            /// The code as it stands on the wire.
+            /// The code as it appears on the wire.
             pub fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$name => $text,)+
@@ -79,27 +79,28 @@ macro_rules! problem_codes {
 problem_codes! {
     /// The request cannot be parsed: query, body or headers.
     MalformedRequest = "malformed-request",
-    /// The path is not the encoding of a key.
+    /// The path does not contain a validly encoded key.
     MalformedKey = "malformed-key",
     /// The key is empty.
     EmptyKey = "empty-key",
-    /// The keys of an atomic batch do not share one tag.
+    /// The keys of an atomic batch do not share a tag.
     KeysApart = "keys-apart",
     /// `If-Match` or `If-None-Match` is not `*` or one strong version tag.
     MalformedCondition = "malformed-condition",
-    /// A token is missing or wrong.
+    /// The token is missing or invalid.
     Unauthenticated = "unauthenticated",
-    /// The token does not allow this call.
+    /// The token does not permit this request.
     Forbidden = "forbidden",
-    /// The node takes encrypted connections only.
+    /// The node accepts only TLS connections.
     TlsRequired = "tls-required",
-    /// A page of another site sent the request, or one that reached the node by a name that it does not have.
+    /// The request came from a page on another site, or used a host name that the node does not
+    /// recognise.
     ForeignSite = "foreign-site",
-    /// The node's identity was given up, for good.
+    /// The node was evicted, and its ID is permanently fenced.
     Barred = "barred",
-    /// The key is absent.
+    /// The key does not exist.
     NotFound = "not-found",
-    /// Not all that happened since a watch token is known any more.
+    /// Some events since the watch's resume token are no longer available.
     TokenTooOld = "token-too-old",
     /// No token has this name.
     NoSuchToken = "no-such-token",
@@ -109,186 +110,186 @@ problem_codes! {
     NoSuchNode = "no-such-node",
     /// No partition has this number, or this node holds no replica of it.
     NoSuchPartition = "no-such-partition",
-    /// No plan on record has this id.
+    /// No recorded plan has this ID.
     NoSuchPlan = "no-such-plan",
-    /// No ring of this epoch is kept.
+    /// The ring of this epoch is not available.
     NoSuchEpoch = "no-such-epoch",
-    /// The path exists, the method does not.
+    /// The path does not support this method.
     MethodNotAllowed = "method-not-allowed",
     /// The request did not arrive in time.
     RequestTimeout = "request-timeout",
-    /// The current state excludes the request.
+    /// The request conflicts with the current state.
     Conflict = "conflict",
-    /// The cluster was founded before.
+    /// The cluster is already bootstrapped.
     AlreadyInitialised = "already-initialised",
     /// Another member has this node name.
     NameTaken = "name-taken",
-    /// The staged changes break a rule, which `rule` names.
+    /// The staged changes violate the rule named in `rule`.
     PlanRefused = "plan-refused",
-    /// Another plan has not come to serve yet.
+    /// Another plan is in progress and not serving yet.
     PlanUnderWay = "plan-under-way",
-    /// How far the plan is excludes the order.
+    /// The plan's current phase does not allow this command.
     WrongPhase = "wrong-phase",
-    /// A request with this idempotency key is being executed.
+    /// A request with this idempotency key is in progress.
     RequestInFlight = "request-in-flight",
-    /// The condition is false.
+    /// The request's condition is not met.
     PreconditionFailed = "precondition-failed",
-    /// The plan was made for another epoch or is not the staged one.
+    /// The plan was made for another epoch, or does not match the staged changes.
     StalePlan = "stale-plan",
-    /// The value is larger than this node takes.
+    /// The value exceeds this node's size limit.
     ValueTooLarge = "value-too-large",
-    /// The key is larger than any node takes.
+    /// The key exceeds the maximum key size.
     KeyTooLong = "key-too-long",
-    /// The body is not JSON where JSON is needed.
+    /// The request requires a JSON body.
     UnsupportedMediaType = "unsupported-media-type",
-    /// The request was to be executed here or not at all, and another node leads.
+    /// Another node leads the partition, and the request must not be forwarded.
     NotLeader = "not-leader",
-    /// The idempotency key was used with another payload.
+    /// The idempotency key was already used for a different request.
     IdempotencyKeyReused = "idempotency-key-reused",
-    /// The value is no number that could be counted on.
+    /// The value is not an integer and cannot be incremented.
     NotANumber = "not-a-number",
-    /// The number would leave the range of 64 bits.
+    /// The result would overflow a 64-bit integer.
     Overflow = "overflow",
     /// Too many requests for this key or prefix.
     RateLimited = "rate-limited",
-    /// The headers are larger than this node takes.
+    /// The headers exceed this node's size limit.
     HeadersTooLarge = "headers-too-large",
-    /// A defect of the server.
+    /// An internal server error.
     Internal = "internal",
-    /// The contract has this, this version does not.
+    /// The API defines this feature, but this version does not implement it.
     NotImplemented = "not-implemented",
-    /// The partition, or group 0, has no leader with a quorum.
+    /// The partition or the membership service has no leader with a quorum.
     NoLeader = "no-leader",
-    /// A node that the request needs does not answer.
+    /// A node needed for the request does not respond.
     NodeUnreachable = "node-unreachable",
-    /// The call cannot be put on record, and without that it is not executed.
+    /// The request was not executed because it could not be written to the audit log.
     NotAudited = "not-audited",
     /// A queue is full.
     Overloaded = "overloaded",
-    /// The cluster takes no writes for now.
+    /// The cluster is in read-only mode.
     ReadOnly = "read-only",
-    /// The cluster was not founded yet.
+    /// The cluster is not bootstrapped yet.
     ClusterNotInitialised = "cluster-not-initialised",
     /// This node is shutting down.
     ShuttingDown = "shutting-down",
     /// The deadline passed or the leader was lost before the outcome was known.
     OutcomeUnknown = "outcome-unknown",
-    /// This node's disk has no room for more.
+    /// This node's disk is full.
     DiskFull = "disk-full",
 }
 
-/// What holds for every problem with one code, unless an answer says otherwise.
+/// The defaults for all problems with one code. An individual response may override them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProblemFacts {
-    /// HTTP status of the answer.
+    /// HTTP status of the response.
     pub status: StatusCode,
-    /// One line for people, the same for every occurrence.
+    /// A short human-readable summary, the same for every problem with this code.
     pub title: &'static str,
-    /// Whether the request had an effect.
+    /// Whether the request was applied.
     pub outcome: Outcome,
-    /// What the caller may do.
+    /// Whether and how the request can be retried.
     pub retry: Retry,
 }
 
-/// An error answer.
+/// An error response.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Problem {
     /// URN of the code.
     #[serde(rename = "type")]
     pub type_uri: String,
-    /// One line for people, the same for every problem with this code.
+    /// A short human-readable summary, the same for every problem with this code.
     pub title: String,
-    /// HTTP status of the answer.
+    /// HTTP status of the response.
     pub status: u16,
-    /// What happened this time.
+    /// A human-readable explanation of this occurrence.
     pub detail: String,
-    /// Stable name, for programs.
+    /// Stable, machine-readable error code.
     pub code: ProblemCode,
-    /// Whether the request had an effect.
+    /// Whether the request was applied.
     pub outcome: Outcome,
-    /// What the caller may do.
+    /// Whether and how the request can be retried.
     pub retry: Retry,
-    /// Epoch of the ring at the node that answered; 0 before the cluster was founded.
+    /// Ring epoch of the responding node; 0 before bootstrap.
     #[schema(value_type = u64)]
     pub epoch: Epoch,
-    /// The next command, where there is one.
+    /// The suggested next step, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// The rule that the staged changes break, by its stable name.
+    /// The stable code of the rule that the staged changes violate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rule: Option<String>,
     /// Partition of the key.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<u32>)]
     pub partition: Option<PartitionId>,
-    /// The leader that the answering node knows.
+    /// The leader, if the responding node knows it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub leader: Option<LeaderHint>,
-    /// Owners by the answering node's ring, the primary first.
+    /// The owners according to the responding node's ring, primary first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub owners: Vec<OwnerHint>,
-    /// The operation of a batch that could not take effect, counted from 0.
+    /// The zero-based index of the batch operation that failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub operation: Option<u32>,
-    /// For a watch: the token for what happens from now on.
+    /// For a watch: a resume token that starts at the current time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
-    /// Tag of the key's current version, where a condition failed and the key exists.
+    /// The key's current `ETag`, if a condition failed and the key exists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub etag: Option<String>,
 }
 
 impl ProblemCode {
-    /// Status, title, outcome and advice of this code: the only such table.
+    /// Returns the status, title, outcome and retry advice for this code.
     #[rustfmt::skip]
     pub fn facts(self) -> ProblemFacts {
         use Outcome::{NotApplied, Unknown};
         use Retry::{No, ReadFirst, Safe};
         let (status, title, outcome, retry) = match self {
-            Self::MalformedRequest => (400, "The request cannot be understood", NotApplied, No),
-            Self::MalformedKey => (400, "The path is not the encoding of a key", NotApplied, No),
+            Self::MalformedRequest => (400, "Malformed request", NotApplied, No),
+            Self::MalformedKey => (400, "Malformed key", NotApplied, No),
             Self::EmptyKey => (400, "The key is empty", NotApplied, No),
-            Self::KeysApart => (400, "The keys do not share one tag", NotApplied, No),
-            Self::MalformedCondition => (400, "The condition cannot be understood", NotApplied, No),
-            Self::Unauthenticated => (401, "A valid token is needed", NotApplied, No),
-            Self::Forbidden => (403, "The token does not allow this", NotApplied, No),
-            Self::TlsRequired => (400, "The node takes encrypted connections only", NotApplied, No),
-            Self::ForeignSite => (403, "The request comes from another site", NotApplied, No),
-            Self::Barred => (403, "The node was given up", NotApplied, No),
-            Self::NotFound => (404, "The key is absent", NotApplied, No),
-            Self::TokenTooOld => (410, "The token is too old", NotApplied, No),
+            Self::KeysApart => (400, "The keys do not share a tag", NotApplied, No),
+            Self::MalformedCondition => (400, "Malformed condition", NotApplied, No),
+            Self::Unauthenticated => (401, "A valid token is required", NotApplied, No),
+            Self::Forbidden => (403, "Permission denied", NotApplied, No),
+            Self::TlsRequired => (400, "TLS is required", NotApplied, No),
+            Self::ForeignSite => (403, "Cross-site request rejected", NotApplied, No),
+            Self::Barred => (403, "The node was evicted", NotApplied, No),
+            Self::NotFound => (404, "Key not found", NotApplied, No),
+            Self::TokenTooOld => (410, "The resume token is too old", NotApplied, No),
             Self::NoSuchToken => (404, "No such token", NotApplied, No),
             Self::NoSuchRoute => (404, "No such path", NotApplied, No),
             Self::NoSuchNode => (404, "No such node", NotApplied, No),
             Self::NoSuchPartition => (404, "No such partition", NotApplied, No),
             Self::NoSuchPlan => (404, "No such plan", NotApplied, No),
             Self::NoSuchEpoch => (404, "No such ring", NotApplied, No),
-            Self::MethodNotAllowed => (405, "The method does not apply here", NotApplied, No),
-            Self::RequestTimeout => (408, "The request did not arrive in time", NotApplied, Safe),
-            Self::Conflict => (409, "The current state excludes this", NotApplied, No),
-            Self::AlreadyInitialised => (409, "The cluster was founded before", NotApplied, No),
-            Self::NameTaken => (409, "Another member has this name", NotApplied, No),
+            Self::MethodNotAllowed => (405, "Method not allowed", NotApplied, No),
+            Self::RequestTimeout => (408, "Request timeout", NotApplied, Safe),
+            Self::Conflict => (409, "Conflict with the current state", NotApplied, No),
+            Self::AlreadyInitialised => (409, "The cluster is already initialised", NotApplied, No),
+            Self::NameTaken => (409, "The node name is already in use", NotApplied, No),
             Self::PlanRefused => (409, "The changes violate a rule", NotApplied, No),
             Self::PlanUnderWay => (409, "Another plan is in progress", NotApplied, No),
-            Self::WrongPhase => (409, "The plan is in another phase", NotApplied, No),
-            Self::RequestInFlight => (409, "The same request is being executed", Unknown, Retry::SameIdempotencyKey),
-            Self::PreconditionFailed => (412, "The condition is false", NotApplied, ReadFirst),
-            Self::StalePlan => (412, "The plan is not current", NotApplied, ReadFirst),
+            Self::WrongPhase => (409, "Not allowed in the plan's current phase", NotApplied, No),
+            Self::RequestInFlight => (409, "The same request is in progress", Unknown, Retry::SameIdempotencyKey),
+            Self::PreconditionFailed => (412, "Precondition failed", NotApplied, ReadFirst),
+            Self::StalePlan => (412, "The plan is out of date", NotApplied, ReadFirst),
             Self::ValueTooLarge => (413, "The value is too large", NotApplied, No),
             Self::KeyTooLong => (414, "The key is too long", NotApplied, No),
             Self::UnsupportedMediaType => (415, "Unsupported media type", NotApplied, No),
             Self::NotLeader => (421, "Another node leads this partition", NotApplied, Safe),
-            Self::IdempotencyKeyReused => (422, "The idempotency key belongs to another request", NotApplied, No),
-            Self::NotANumber => (422, "The value is no number", NotApplied, No),
-            Self::Overflow => (422, "The number would be too large", NotApplied, No),
+            Self::IdempotencyKeyReused => (422, "The idempotency key was used for a different request", NotApplied, No),
+            Self::NotANumber => (422, "The value is not a number", NotApplied, No),
+            Self::Overflow => (422, "Integer overflow", NotApplied, No),
             Self::RateLimited => (429, "Too many requests", NotApplied, Safe),
             Self::HeadersTooLarge => (431, "The headers are too large", NotApplied, No),
             Self::Internal => (500, "Internal error", Unknown, ReadFirst),
             Self::NotImplemented => (501, "Not implemented in this version", NotApplied, No),
             Self::NoLeader => (503, "No leader with a quorum", NotApplied, Safe),
-            Self::NodeUnreachable => (503, "A node does not answer", NotApplied, Safe),
-            Self::NotAudited => (503, "The call cannot be put on record", NotApplied, Safe),
+            Self::NodeUnreachable => (503, "A node is unreachable", NotApplied, Safe),
+            Self::NotAudited => (503, "The request cannot be written to the audit log", NotApplied, Safe),
             Self::Overloaded => (503, "Overloaded", NotApplied, Safe),
             Self::ReadOnly => (503, "The cluster is read-only", NotApplied, Safe),
             Self::ClusterNotInitialised => (503, "The cluster is not initialised", NotApplied, Safe),
@@ -303,7 +304,7 @@ impl ProblemCode {
 }
 
 impl Problem {
-    /// A problem with the code's defaults and what happened this time.
+    /// Creates a problem with the code's defaults and this detail.
     pub fn new(code: ProblemCode, detail: impl Into<String>) -> Self {
         let facts = code.facts();
         Self {
@@ -318,28 +319,28 @@ impl Problem {
         }
     }
 
-    /// Says under which ring this was decided.
+    /// Sets the ring epoch.
     #[must_use]
     pub fn with_epoch(mut self, epoch: Epoch) -> Self {
         self.epoch = epoch;
         self
     }
 
-    /// Names the next command.
+    /// Sets the suggested next step.
     #[must_use]
     pub fn with_hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
     }
 
-    /// Names the rule that the staged changes break.
+    /// Sets the rule that the staged changes violate.
     #[must_use]
     pub fn with_rule(mut self, rule: impl Into<String>) -> Self {
         self.rule = Some(rule.into());
         self
     }
 
-    /// Replaces the code's default outcome and advice.
+    /// Overrides the code's default outcome and retry advice.
     #[must_use]
     pub fn with_outcome(mut self, outcome: Outcome, retry: Retry) -> Self {
         self.outcome = outcome;
@@ -347,14 +348,14 @@ impl Problem {
         self
     }
 
-    /// Names the key's partition.
+    /// Sets the key's partition.
     #[must_use]
     pub fn with_partition(mut self, partition: PartitionId) -> Self {
         self.partition = Some(partition);
         self
     }
 
-    /// Names the leader, where one is known, and the owners, the primary first.
+    /// Sets the leader, if known, and the owners, primary first.
     #[must_use]
     pub fn with_leader(mut self, leader: Option<LeaderHint>, owners: Vec<OwnerHint>) -> Self {
         self.leader = leader;
@@ -362,14 +363,14 @@ impl Problem {
         self
     }
 
-    /// Gives the version that the key has now.
+    /// Sets the key's current version.
     #[must_use]
     pub fn with_version(mut self, version: u64) -> Self {
         self.etag = Some(crate::headers::etag(version));
         self
     }
 
-    /// The HTTP answer: body, content type, ring epoch, the current `ETag` where there is one, and
+    /// Builds the HTTP response: body, content type, ring epoch, the current `ETag` if any, and
     /// `Retry-After` in whole seconds for 429 and 503.
     pub fn to_response(&self, retry_after_seconds: u32) -> Response<Bytes> {
         let body = serde_json::to_vec(self).expect("a problem has only strings and numbers");

@@ -1,4 +1,4 @@
-//! The last resort: the bodies of `/v1/admin/recovery`.
+//! Recovery from the loss of a majority, as a last resort: the bodies of `/v1/admin/recovery`.
 
 use placement::{NodeName, PartitionId};
 use serde::{Deserialize, Serialize};
@@ -9,16 +9,18 @@ use crate::schemas::Name;
 /// Path of [`RecoveryPreview`] and [`RecoveryRequest`].
 pub const RECOVERY_PATH: &str = "/v1/admin/recovery";
 
-/// The answer of `GET /v1/admin/recovery`: what has lost its majority, and what it can go on from.
+/// The response to `GET /v1/admin/recovery`: the groups that have lost their majority, and the
+/// replicas that they can be recovered from.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RecoveryPreview {
-    /// The nodes that held the majorities and do not answer. A recovery gives them up for good.
+    /// The unresponsive nodes that held the lost majorities. A recovery evicts them permanently.
     pub gone: Vec<String>,
-    /// The node that the membership would go on from; none if it can change as it is.
+    /// The node that the membership service would be recovered from; absent if the service has a
+    /// majority.
     pub membership: Option<String>,
     /// The partitions without a majority.
     pub partitions: Vec<StuckPartition>,
-    /// The recoveries that were made, oldest first.
+    /// Past recoveries, oldest first.
     pub past: Vec<PastRecovery>,
 }
 
@@ -28,28 +30,29 @@ pub struct StuckPartition {
     /// The partition.
     #[schema(value_type = u32)]
     pub partition: PartitionId,
-    /// The node with the newest copy that is left; none if there is no copy.
+    /// The node with the most recent surviving replica; absent if no replica is left.
     pub from: Option<String>,
 }
 
-/// A recovery that was made.
+/// A past recovery.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PastRecovery {
-    /// When, in unix milliseconds.
+    /// When the recovery happened, in Unix milliseconds.
     pub at: u64,
-    /// The nodes that were given up.
+    /// The evicted nodes.
     pub gone: Vec<String>,
-    /// The node that the membership went on from, if it had lost its majority.
+    /// The node that the membership service was recovered from, if it had lost its majority.
     pub membership: Option<String>,
-    /// How many partitions went on from one copy.
+    /// Number of partitions recovered from a single replica.
     pub partitions: u32,
 }
 
-/// The body of `POST /v1/admin/recovery`: has everything without a majority go on from what is left.
+/// The body of `POST /v1/admin/recovery`, which recovers every group without a majority from its
+/// surviving replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RecoveryRequest {
-    /// The nodes that are given up, as they were reviewed. They must never serve again.
+    /// The nodes to evict, as listed in the preview. They must never serve again.
     #[schema(value_type = Vec<Name>)]
     pub gone: Vec<NodeName>,
 }
@@ -67,15 +70,15 @@ pub struct RestartingRecoveryRequest {
     pub restart_empty: Vec<PartitionId>,
 }
 
-/// The answer of `POST /v1/admin/recovery`.
+/// The response to `POST /v1/admin/recovery`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RecoveryAnswer {
-    /// The nodes that are given up.
+    /// The evicted nodes.
     pub gone: Vec<String>,
-    /// The node that the membership goes on from, if it had lost its majority.
+    /// The node that the membership service was recovered from, if it had lost its majority.
     pub membership: Option<String>,
-    /// How many partitions go on from one copy.
+    /// Number of partitions recovered from a single replica.
     pub partitions: u32,
-    /// How many have no copy left.
+    /// Number of partitions with no replica left.
     pub without_copy: u32,
 }

@@ -3,23 +3,23 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Where keys are listed.
+/// Path of the scan endpoint.
 pub const SCAN_PATH: &str = "/v1/kv";
-/// The most keys of a page.
+/// Maximum number of keys per page.
 pub const PAGE_KEYS_MAX: u32 = 1000;
-/// Keys of a page unless more or fewer are asked for.
+/// Default number of keys per page.
 pub const PAGE_KEYS_DEFAULT: u32 = 100;
-/// Bytes of keys and values on a page. One value that is longer has a page of its own.
+/// Maximum size of the keys and values in a page, in bytes. A larger value gets a page of its own.
 pub const PAGE_BYTES_MAX: u32 = 4 << 20;
 
-/// The order of a listing.
+/// The scan order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ScanOrder {
-    /// That of the keys.
+    /// Sorted by key.
     #[default]
     Key,
-    /// One partition after another: it costs less, and suits whoever wants everything.
+    /// One partition after another. This is cheaper, and suits full scans.
     Partition,
 }
 
@@ -28,15 +28,15 @@ pub enum ScanOrder {
 pub struct ScanPage {
     /// The keys with their values.
     pub items: Vec<ScanItem>,
-    /// The last key, if there may be more: the next page begins `after` it.
+    /// The last key of the page, if there may be more. Pass it as `after` to get the next page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next: Option<String>,
-    /// The same in base64, if it is no text.
+    /// `next` in base64, if it is not valid UTF-8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_b64: Option<String>,
 }
 
-/// A key with its value. Both are text, or in base64 if they are none.
+/// A key and its value. Each is text, or base64 if it is not valid UTF-8.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ScanItem {
     /// The key.
@@ -45,18 +45,18 @@ pub struct ScanItem {
     /// The key in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_b64: Option<String>,
-    /// Its version.
+    /// The key's version.
     pub version: u64,
-    /// The value, unless only keys are asked for.
+    /// The value, unless only keys were requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
     /// The value in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value_b64: Option<String>,
-    /// The value's media type, if it has another one than `application/octet-stream`.
+    /// The value's media type, unless it is `application/octet-stream`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
-    /// When the value expires, in unix milliseconds.
+    /// When the value expires, in Unix milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
 }

@@ -1,4 +1,5 @@
-//! Kinds of text that several calls take, for the description of the API alone. Nothing is parsed by these.
+//! String formats shared by several endpoints. They appear only in the OpenAPI description and
+//! parse nothing.
 
 use utoipa::ToSchema;
 
@@ -7,13 +8,14 @@ use utoipa::ToSchema;
 #[schema(pattern = "^[A-Za-z0-9._-]+$", min_length = 1, max_length = 64)]
 pub struct Name(pub String);
 
-/// Bytes in base64 of either alphabet, with or without padding. A blank stands for `+`.
+/// Bytes in standard or URL-safe base64, with or without padding. A space is read as `+`.
 #[derive(Debug, ToSchema)]
 #[schema(pattern = "^([A-Za-z0-9+/_ -]{4})*\
     ([A-Za-z0-9+/_ -][AQgw]={0,2}|[A-Za-z0-9+/_ -]{2}[AEIMQUYcgkosw048]=?)?$")]
 pub struct Base64(pub String);
 
-/// Seconds from 0.001 to ten years, `@` and a time in unix milliseconds, or a word that the call takes.
+/// Seconds from 0.001 to ten years, `@` followed by a time in Unix milliseconds, or a keyword that
+/// the endpoint accepts.
 #[derive(Debug, ToSchema)]
 #[schema(pattern = r"^([0-9]+\.?[0-9]*|\.[0-9]+|@[0-9]+|keep|none)$")]
 pub struct TimeToLive(pub String);

@@ -1,4 +1,4 @@
-//! Comparing the copies of all partitions: the bodies of `/v1/admin/scrub`.
+//! Scrubbing, which compares the replicas of every partition: the bodies of `/v1/admin/scrub`.
 
 use placement::{NodeName, PartitionId};
 use serde::{Deserialize, Serialize};
@@ -11,26 +11,27 @@ pub const SCRUB_PATH: &str = "/v1/admin/scrub";
 /// Path of [`RepairCopiesRequest`].
 pub const REPAIR_COPIES_PATH: &str = "/v1/admin/scrub/repair";
 
-/// The answer of `GET` and `POST /v1/admin/scrub`.
+/// The response to `GET` and `POST /v1/admin/scrub`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ScrubStatus {
-    /// Milliseconds after which the copies of a partition are compared again; 0 for on order only.
+    /// Milliseconds between scrubs of a partition; 0 disables periodic scrubs.
     pub every_ms: u64,
-    /// When all copies were last ordered to be compared, in unix milliseconds.
+    /// When a full scrub was last requested, in Unix milliseconds.
     pub ordered_at: Option<u64>,
-    /// Partitions of the cluster.
+    /// Number of partitions in the cluster.
     pub partitions: u32,
-    /// Partitions whose copies were compared since that order, or ever if there was none.
+    /// Number of partitions scrubbed since that request, or ever if there was no request.
     pub compared: u32,
-    /// Partitions that cannot be compared now, since not all of their copies are available.
+    /// Number of partitions that cannot be scrubbed now because a replica is unavailable.
     pub incomplete: u32,
-    /// When the partition was compared that waits longest, in unix milliseconds; none if one never was.
+    /// The oldest last-scrub time of any partition, in Unix milliseconds; absent if a partition was
+    /// never scrubbed.
     pub oldest_at: Option<u64>,
-    /// Partitions whose copies are not alike.
+    /// Partitions whose replicas differ.
     pub differences: Vec<PartitionDifference>,
 }
 
-/// A partition whose copies are not alike.
+/// A partition whose replicas differ.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PartitionDifference {
     /// The partition.
@@ -38,28 +39,29 @@ pub struct PartitionDifference {
     pub partition: PartitionId,
     /// The first part of the data that differs.
     pub range: String,
-    /// The nodes whose copies are alike, the leader's first.
+    /// The nodes, grouped by identical replicas. The leader's group comes first.
     pub alike: Vec<Vec<String>>,
 }
 
-/// The body of `POST /v1/admin/scrub`: has the copies of all partitions compared now.
+/// The body of `POST /v1/admin/scrub`, which starts a scrub of all partitions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ScrubRequest {}
 
-/// The body of `POST /v1/admin/scrub/repair`: has the copies on these nodes that differ from others replaced by those.
+/// The body of `POST /v1/admin/scrub/repair`, which rebuilds the differing replicas on these nodes
+/// from the other replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RepairCopiesRequest {
-    /// The nodes whose copies are wrong.
+    /// The nodes whose replicas are wrong.
     #[schema(value_type = Vec<Name>)]
     pub nodes: Vec<NodeName>,
 }
 
-/// The answer of `POST /v1/admin/scrub/repair`.
+/// The response to `POST /v1/admin/scrub/repair`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RepairCopiesAnswer {
-    /// The partitions of which copies are being replaced.
+    /// The partitions whose replicas are being replaced.
     #[schema(value_type = Vec<u32>)]
     pub partitions: Vec<PartitionId>,
 }

@@ -1,4 +1,4 @@
-//! A connection that is encrypted, or not.
+//! A plaintext or TLS connection.
 
 use std::io;
 use std::pin::Pin;
@@ -8,12 +8,12 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
-/// A connection between two programs of ringkv, or to a client.
+/// A connection between nodes, or between a node and a client.
 #[derive(Debug)]
 pub enum Stream {
-    /// Everybody on its way can read it.
+    /// Plaintext TCP.
     Plain(TcpStream),
-    /// Nobody can.
+    /// TLS over TCP.
     Encrypted(Box<TlsStream<TcpStream>>),
 }
 

@@ -1,4 +1,5 @@
-//! What a client shows to be let in: `rk_ID_SECRET`, both in hexadecimal. The cluster keeps the secret's hash alone.
+//! Access tokens: `rk_ID_SECRET`, both parts in hexadecimal. The cluster stores only a hash of the
+//! secret.
 
 use std::fmt;
 
@@ -19,21 +20,21 @@ const ID_DIGITS: usize = 16;
 /// Digits of a secret of 256 bits.
 const SECRET_DIGITS: usize = 64;
 
-/// A token with its secret. It shows neither by mistake.
+/// A token, including its secret. Only [`Token::reveal`] exposes the secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
-    /// Names the token, and is no secret.
+    /// The token's ID, which is not secret.
     pub id: u64,
     secret: [u8; 32],
 }
 
 impl Token {
-    /// A token of these random bytes.
+    /// Creates a token from a random ID and secret.
     pub fn new(id: u64, secret: [u8; 32]) -> Self {
         Self { id, secret }
     }
 
-    /// Reads a token as [`Token::reveal`] writes it.
+    /// Parses a token in the format of [`Token::reveal`].
     pub fn parse(text: &str) -> Option<Self> {
         let (id, secret) = text.strip_prefix(PREFIX)?.split_once('_')?;
         if id.len() != ID_DIGITS || secret.len() != SECRET_DIGITS {
@@ -43,8 +44,8 @@ impl Token {
         Some(Self { id, secret: bytes_of(secret)? })
     }
 
-    /// Reads a token from what somebody types where a browser asks for a name and a password: its id and its secret, or
-    /// anything and the whole token.
+    /// Parses a token from a browser login: either its ID and secret as user name and password, or
+    /// any user name and the whole token as password.
     pub fn parse_login(name: &str, password: &str) -> Option<Self> {
         Self::parse(&format!("{PREFIX}{name}_{password}")).or_else(|| Self::parse(password))
     }
@@ -54,20 +55,20 @@ impl Token {
         format!("{PREFIX}{:016x}_{}", self.id, hexadecimal(&self.secret))
     }
 
-    /// SHA-256 of the secret. Who knows the hash cannot guess 256 random bits from it, so that nothing is gained by
-    /// measuring how long a comparison takes.
+    /// SHA-256 of the secret. The 256 random bits cannot be derived from the hash, so timing a
+    /// comparison gains an attacker nothing.
     pub fn hash(&self) -> [u8; 32] {
         let hash = digest(&SHA256, &self.secret);
         hash.as_ref().try_into().expect("SHA-256 has 32 bytes")
     }
 
-    /// The id and the hash, for a file that may be read by whoever runs a node.
+    /// The ID and the hash, safe to store in a file that a node's operator can read.
     pub fn fingerprint(&self) -> String {
         format!("{:016x} {}", self.id, hexadecimal(&self.hash()))
     }
 }
 
-/// Reads what [`Token::fingerprint`] wrote: an id and a hash.
+/// Parses the output of [`Token::fingerprint`] into an ID and a hash.
 pub fn parse_fingerprint(text: &str) -> Option<(u64, [u8; 32])> {
     let (id, hash) = text.trim().split_once(' ')?;
     Some((u64::from_str_radix(id, 16).ok()?, bytes_of(hash)?))
@@ -94,25 +95,25 @@ fn bytes_of(digits: &str) -> Option<[u8; 32]> {
     Some(bytes)
 }
 
-/// What a token allows.
+/// The token's permissions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct Scopes {
-    /// Reading keys that begin with one of these.
+    /// Read access to keys with any of these prefixes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 16)]
     pub read: Vec<String>,
-    /// Writing keys that begin with one of these.
+    /// Write access to keys with any of these prefixes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(max_items = 16)]
     pub write: Vec<String>,
-    /// `/metrics`.
+    /// Access to `/metrics`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub metrics: bool,
-    /// Looking at the cluster: `GET` under `/v1/admin`.
+    /// Read-only access to the cluster state: `GET` under `/v1/admin`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub view: bool,
-    /// Everything.
+    /// Full access.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub admin: bool,
 }
@@ -121,43 +122,43 @@ pub struct Scopes {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateToken {
-    /// Its name, unique among the tokens.
+    /// The token's name, which must be unique.
     #[schema(value_type = Name)]
     pub name: String,
-    /// What it allows.
+    /// The token's permissions.
     pub scopes: Scopes,
-    /// Milliseconds for which it is valid; for ever if left out.
+    /// The token's lifetime in milliseconds. If omitted, the token does not expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub valid_ms: Option<u64>,
 }
 
-/// The answer to it: the only time that the secret is told.
+/// The response to `POST /v1/admin/tokens`. The secret is returned only this once.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CreatedToken {
-    /// What clients send.
+    /// The token that clients send.
     pub token: String,
-    /// What is kept of it.
+    /// The token's metadata.
     pub info: TokenInfo,
 }
 
-/// What is known of a token.
+/// The token's metadata.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokenInfo {
-    /// Its name.
+    /// The token's name.
     pub name: String,
-    /// Its id, in hexadecimal.
+    /// The token's ID, in hexadecimal.
     pub id: String,
-    /// What it allows.
+    /// The token's permissions.
     pub scopes: Scopes,
-    /// When it expires, in unix milliseconds; never, if not said.
+    /// When the token expires, in Unix milliseconds; absent if it does not expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
 }
 
-/// The answer of `GET /v1/admin/tokens`.
+/// The response to `GET /v1/admin/tokens`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Tokens {
-    /// The tokens, by name.
+    /// The tokens, sorted by name.
     pub tokens: Vec<TokenInfo>,
 }
 

@@ -1,33 +1,34 @@
-//! How long a value is kept, as requests say it: in seconds, with three decimals at the most that count, or until a time.
+//! The time to live of a request: seconds with millisecond precision, or an absolute time.
 
 use std::fmt;
 use std::time::Duration;
 
 use thiserror::Error;
 
-/// The longest time: ten years.
+/// The maximum time to live: ten years.
 pub const TTL_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// A time to live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ttl {
-    /// So many milliseconds, at least one.
+    /// Expire after this many milliseconds, at least one.
     Millis(u64),
-    /// As long as the value before it would have been (`keep`).
+    /// Keep the key's current expiry (`keep`).
     Keep,
-    /// Without end (`none`).
+    /// Never expire (`none`).
     Unlimited,
-    /// Until this time, in unix milliseconds (`@1767225600000`).
+    /// Expire at this time, in Unix milliseconds (`@1767225600000`).
     Until(u64),
 }
 
-/// The latest time at which a value may expire: the end of the year 9999, in unix milliseconds.
+/// The latest time at which a value may expire: the end of the year 9999, in Unix milliseconds.
 const UNTIL_MAX: u64 = 253_402_300_799_999;
 
-/// Text that is no time to live.
+/// An invalid time to live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error(
-    "a time to live is a number of seconds from 0.001 to {}, or `@` and a time in unix milliseconds",
+    "invalid ttl: expected a number of seconds from 0.001 to {}, or `@` followed by a time in \
+     Unix milliseconds",
     TTL_MAX.as_secs()
 )]
 pub struct TtlError;
@@ -49,7 +50,7 @@ impl Ttl {
         Self::of(duration).ok_or(TtlError)
     }
 
-    /// This long; none if that is less than a millisecond or more than ten years.
+    /// Converts a duration; `None` if it is less than a millisecond or more than ten years.
     #[must_use]
     pub fn of(duration: Duration) -> Option<Self> {
         let millis = u64::try_from(duration.as_millis()).ok()?;

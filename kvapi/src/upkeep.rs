@@ -1,4 +1,4 @@
-//! The bodies of calls for the upkeep of a running cluster: maintenance of nodes and upgrades.
+//! Request and response bodies for node maintenance, read-only mode and upgrades.
 
 use placement::NodeName;
 use serde::{Deserialize, Serialize};
@@ -13,39 +13,42 @@ pub const READ_ONLY_PATH: &str = "/v1/admin/read-only";
 /// Path of [`FinishUpgradeRequest`].
 pub const FINISH_UPGRADE_PATH: &str = "/v1/admin/upgrade/finish";
 
-/// The body of `POST /v1/admin/node/maintenance`: keep leaderships away from a node, or no longer.
+/// The body of `POST /v1/admin/node/maintenance`, which starts or ends maintenance. Leadership
+/// moves away from a node in maintenance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MaintenanceRequest {
     /// Name of the node.
     #[schema(value_type = Name)]
     pub node: NodeName,
-    /// Whether it is in maintenance from now on.
+    /// `true` starts maintenance, and `false` ends it.
     pub on: bool,
 }
 
-/// The answer of `POST /v1/admin/node/maintenance`.
+/// The response to `POST /v1/admin/node/maintenance`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MaintenanceAnswer {
-    /// Partitions that the node still leads, since no other node can lead them now.
+    /// Number of partitions that the node still leads because no other node can lead them now.
     pub leaders: u32,
 }
 
-/// The body of `POST /v1/admin/read-only`: take no writes of clients, or take them again.
+/// The body of `POST /v1/admin/read-only`, which enables or disables read-only mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReadOnlyRequest {
-    /// Whether the cluster is read-only from now on.
+    /// `true` rejects client writes, and `false` accepts them again.
     pub on: bool,
-    /// Milliseconds after which it takes writes again by itself; without them, somebody has to say so.
+    /// Milliseconds after which read-only mode ends automatically. If omitted, it lasts until it is
+    /// disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub for_ms: Option<u64>,
 }
 
-/// The answer of `POST /v1/admin/read-only`.
+/// The response to `POST /v1/admin/read-only`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReadOnlyAnswer {
-    /// For each partition the version since when: all writes that took effect before have lower ones.
+    /// For each partition, the version at which the mode changed. All earlier writes have lower
+    /// versions.
     pub versions: Vec<u64>,
 }
 
@@ -54,19 +57,19 @@ pub struct ReadOnlyAnswer {
 #[serde(deny_unknown_fields)]
 pub struct FinishUpgradeRequest {}
 
-/// The answer of `POST /v1/admin/upgrade/finish`.
+/// The response to `POST /v1/admin/upgrade/finish`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FinishUpgradeAnswer {
-    /// The feature level before.
+    /// The previous feature level.
     pub before: u8,
-    /// The feature level in force now.
+    /// The current feature level.
     pub feature_level: u8,
 }
 
 /// An upgrade that is not finished.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UpgradeStatus {
-    /// Nodes that run an older version than the answering one, or do not answer.
+    /// Nodes that run an older version than the responding node, or do not respond.
     #[schema(value_type = Vec<String>)]
     pub waiting_for: Vec<NodeName>,
 }

@@ -1,33 +1,34 @@
-//! `GET /v1/watch`: what happens to keys, as server-sent events.
+//! `GET /v1/watch`: changes to keys, as server-sent events.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Where keys are watched.
+/// Path of the watch endpoint.
 pub const WATCH_PATH: &str = "/v1/watch";
-/// Media type of the answer.
+/// Media type of the response.
 pub const CONTENT_TYPE_EVENTS: &str = "text/event-stream";
 
-/// What an event says.
+/// The type of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum EventKind {
-    /// The key has another value.
+    /// The key was written.
     Put,
     /// The key was deleted.
     Delete,
     /// The value expired.
     Expire,
-    /// The value is kept for another time. Only with `all=true`.
+    /// The key's expiry changed. Only with `all=true`.
     Touch,
-    /// The partition takes no more writes for now: all that took effect before has been told. Only with `all=true`.
+    /// The partition became read-only, and all its earlier writes have been reported. Only with
+    /// `all=true`.
     ReadOnly,
-    /// All that happened up to a token has been told.
+    /// All events up to a resume token have been reported.
     Progress,
 }
 
 impl EventKind {
-    /// The name in the field `event`.
+    /// The name in the `event` field.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -40,7 +41,7 @@ impl EventKind {
         }
     }
 
-    /// Reads the name; none if this version does not know it.
+    /// Parses the name; `None` if this version does not know it.
     #[must_use]
     pub fn parse(name: &str) -> Option<Self> {
         let all =
@@ -49,7 +50,7 @@ impl EventKind {
     }
 }
 
-/// The data of an event about a key. Key and value are text, or in base64 if they are none.
+/// The data of an event about a key. The key and value are text, or base64 if they are not valid UTF-8.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KeyChange {
     /// The key.
@@ -58,11 +59,11 @@ pub struct KeyChange {
     /// The key in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_b64: Option<String>,
-    /// Its partition.
+    /// The key's partition.
     pub partition: u32,
-    /// The version that this gave the key.
+    /// The key's new version.
     pub version: u64,
-    /// With `values=true`: the value, if it still is the key's.
+    /// With `values=true`: the value, unless the key has been written again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value: Option<String>,
     /// The value in base64.
@@ -73,6 +74,6 @@ pub struct KeyChange {
 /// The data of a `progress` event.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Progress {
-    /// With this, the watch goes on after all that was told before.
+    /// A resume token. Pass it to continue after the last event you received.
     pub token: String,
 }

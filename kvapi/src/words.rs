@@ -1,4 +1,4 @@
-//! Parts of answers in words. `kvctl` and the page under `/ui/` say the same.
+//! Text shared by `kvctl` and the web UI.
 
 use placement::NodeState;
 
@@ -6,21 +6,22 @@ use crate::admin::{ClusterStatus, NodeStage, NodeStatus};
 use crate::kv::Health;
 use crate::plans::{Achieved, PlanPreview};
 
-/// Whether a node is well.
+/// The condition of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeCondition {
-    /// It is.
+    /// The node is healthy.
     Up,
-    /// Some of its heartbeats are missing.
+    /// Some of the node's heartbeats are missing.
     Suspect,
-    /// It answers, and has no room for writes.
+    /// The node responds, but has no disk space for writes.
     DiskFull,
-    /// It does not answer.
+    /// The node does not respond.
     Down,
 }
 
 impl ClusterStatus {
-    /// How a node is now, not as it was last recorded: without a leader of group 0 nobody records it.
+    /// The node's current condition. The recorded health can be out of date, because it is not
+    /// updated while the membership service has no leader.
     #[must_use]
     pub fn condition_of(&self, node: &NodeStatus) -> NodeCondition {
         match (&node.info, node.health) {
@@ -37,7 +38,7 @@ impl ClusterStatus {
 }
 
 impl NodeStatus {
-    /// What the node is in the cluster. Of two nodes with one name this says which is the new one.
+    /// The node's membership state. If two nodes share a name, the new one is `replacement`.
     #[must_use]
     pub fn state_name(&self) -> String {
         match (self.stage, self.state) {
@@ -48,7 +49,7 @@ impl NodeStatus {
 }
 
 impl Achieved {
-    /// What the ring protects from.
+    /// Describes the failures that the ring tolerates.
     #[must_use]
     pub fn protection(&self) -> String {
         let tolerates = match (self.survives_zone_loss, self.survives_node_loss) {
@@ -60,25 +61,24 @@ impl Achieved {
             1 => "1 zone".to_owned(),
             zones => format!("{zones} zones"),
         };
-        format!("{} copies in {zones}, {tolerates}", self.copies)
+        format!("{} replicas in {zones}, {tolerates}", self.copies)
     }
 }
 
 impl PlanPreview {
-    /// What deserves attention before the plan is applied.
+    /// The warnings to review before applying the plan.
     #[must_use]
     pub fn cautions(&self) -> Vec<String> {
         let mut cautions = self.ended_plans();
         cautions.extend(self.warnings.iter().map(|it| format!("{} ({})", it.detail, it.code)));
         if !self.silent.is_empty() {
             let names = self.silent.join(", ");
-            cautions
-                .push(format!("no answer from {names}: the sizes above leave out what it holds"));
+            cautions.push(format!("no response from {names}: the sizes above exclude that data"));
         }
         cautions
     }
 
-    /// What becomes of earlier plans when this one is applied.
+    /// Describes how applying this plan affects earlier plans.
     #[must_use]
     pub fn ended_plans(&self) -> Vec<String> {
         let cancelled = self.cancels.map(|plan| {
@@ -88,8 +88,8 @@ impl PlanPreview {
         });
         let ended = self.ends_rollback_of.map(|plan| {
             format!(
-                "The grace period of plan {plan} ends: its old copies are deleted, and it can no longer be \
-                 rolled back."
+                "The grace period of plan {plan} ends: its old replicas are deleted, and it can \
+                 no longer be rolled back."
             )
         });
         cancelled.into_iter().chain(ended).collect()

@@ -413,7 +413,7 @@ impl Progress {
         if let Some(refusal) = self.refusal.take() {
             return ClientError::Problem(without_leader(refusal));
         }
-        let last = self.silence.take().unwrap_or_else(|| "no node was left to try".to_owned());
+        let last = self.silence.take().unwrap_or_else(|| "no more nodes to try".to_owned());
         ClientError::Unreachable { waited: self.started.elapsed(), last }
     }
 }
@@ -425,7 +425,7 @@ fn without_leader(refusal: Box<Problem>) -> Box<Problem> {
     }
     let partition =
         refusal.partition.map_or("the partition".to_owned(), |it| format!("partition {it}"));
-    let detail = format!("{partition} has no leader that can be reached");
+    let detail = format!("{partition} has no reachable leader");
     let facts = Problem::new(ProblemCode::NoLeader, detail).with_hint("kvctl status");
     Box::new(Problem { epoch: refusal.epoch, partition: refusal.partition, ..facts })
 }

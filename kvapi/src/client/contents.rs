@@ -21,10 +21,10 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Longest first line.
 const HEAD_BYTES_MAX: usize = 4 << 10;
 
-/// A partition as it arrives.
+/// A partition's contents, streamed from a node.
 #[derive(Debug)]
 pub struct Contents {
-    /// The moment at which it was read.
+    /// The point in time at which the partition was read.
     pub head: PartitionHead,
     node: String,
     first: Option<Bytes>,
@@ -34,10 +34,10 @@ pub struct Contents {
 }
 
 impl Client {
-    /// Asks the node at this address for all of a partition.
+    /// Requests a whole partition from the node at this address.
     ///
     /// # Errors
-    /// The node's refusal, or that it cannot be reached.
+    /// Fails if the node rejects the request or is unreachable.
     pub async fn contents(
         &self,
         address: &str,
@@ -69,7 +69,7 @@ impl Client {
         };
         let (answer, connection) = match timeout(options.deadline, asked).await {
             Ok(answered) => answered.map_err(unreachable)?,
-            Err(_) => return Err(unreachable(format!("{address}: no answer in time"))),
+            Err(_) => return Err(unreachable(format!("{address}: request timed out"))),
         };
         let (status, mut body) = (answer.status(), answer.into_body());
         let node = address.to_owned();
@@ -91,7 +91,7 @@ impl Client {
             match piece(&mut body, &node).await? {
                 Some(piece) if line.len() <= HEAD_BYTES_MAX => line.extend_from_slice(&piece),
                 Some(_) | None => {
-                    let reason = "the answer has no first line".to_owned();
+                    let reason = "the response has no header line".to_owned();
                     return Err(ClientError::Unexpected { node, reason });
                 }
             }
@@ -106,10 +106,10 @@ impl Client {
         Ok(Contents { head, node, first, body, _connection: connection })
     }
 
-    /// Stores encoded records, under versions above this one. May be repeated.
+    /// Stores encoded records with versions greater than `above`. Safe to retry.
     ///
     /// # Errors
-    /// As for any other call.
+    /// Fails like any other call.
     pub async fn restore(&self, above: u64, records: Bytes) -> Result<(), ClientError> {
         let call = Call {
             method: Method::PUT,
@@ -126,10 +126,10 @@ impl Client {
 }
 
 impl Contents {
-    /// The next bytes; none once the node has ended the answer, whether all of it was sent or not.
+    /// Returns the next bytes, or `None` once the node has ended the response, which may be incomplete.
     ///
     /// # Errors
-    /// [`ClientError`] when the connection breaks, or the node is silent for long.
+    /// [`ClientError`] if the connection breaks or the response stalls.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         match self.first.take() {
             Some(first) if !first.is_empty() => Ok(Some(first)),
@@ -151,8 +151,10 @@ async fn piece(body: &mut Incoming, node: &str) -> Result<Option<Bytes>, ClientE
                 Ok(data) => return Ok(Some(data)),
                 Err(_) => continue,
             },
-            Ok(Some(Err(error))) => return Err(broken(format!("the answer broke off: {error}"))),
-            Err(_) => return Err(broken("the answer has stopped".to_owned())),
+            Ok(Some(Err(error))) => {
+                return Err(broken(format!("the response was interrupted: {error}")));
+            }
+            Err(_) => return Err(broken("the response stalled".to_owned())),
         }
     }
 }

@@ -1,48 +1,48 @@
-//! Addresses of nodes as people write them.
+//! Parsing of node addresses.
 
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// The HTTP address of one node: `host:port`, and whether it is to be reached over TLS.
+/// The HTTP address of a node: `host:port`, and whether to use TLS.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Endpoint {
     authority: Arc<str>,
     scheme: Option<Scheme>,
 }
 
-/// How a node is reached.
+/// The protocol used to reach a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Scheme {
-    /// Openly.
+    /// Plaintext HTTP.
     Http,
-    /// Over TLS.
+    /// HTTP over TLS.
     Https,
 }
 
-/// Why a text is no endpoint.
+/// Why an endpoint is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
     /// Not `http://host:port`.
-    #[error("`{text}` is not of the form http://host:port or https://host:port")]
+    #[error("invalid endpoint `{text}`: expected http://host:port or https://host:port")]
     Malformed {
-        /// What was given.
+        /// The invalid input.
         text: String,
     },
 }
 
 impl Endpoint {
-    /// `host:port`, as the `Host` header and the resolver take it.
+    /// `host:port`, as used for the `Host` header and name resolution.
     pub fn authority(&self) -> &Arc<str> {
         &self.authority
     }
 
-    /// How the node is to be reached, if the address says so.
+    /// The scheme, if the address has one.
     pub fn scheme(&self) -> Option<Scheme> {
         self.scheme
     }
 
-    /// The same address, reached in this way.
+    /// Returns the same address with this scheme.
     #[must_use]
     pub fn with_scheme(self, scheme: Scheme) -> Self {
         Self { scheme: Some(scheme), ..self }

@@ -1,4 +1,4 @@
-//! What a call ends in when it does not end well.
+//! Errors returned by the client.
 
 use std::time::Duration;
 
@@ -7,46 +7,46 @@ use placement::SnapshotError;
 use crate::paths::KeyPathError;
 use crate::problem::{Outcome, Problem, ProblemCode};
 
-/// Why a call failed. Each variant says something else about the outcome.
+/// Why a call failed. The variant determines what is known about the outcome.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ClientError {
-    /// A node refused; the problem states outcome and reason.
+    /// A node rejected the request. The problem has the outcome and the reason.
     #[error("{}", describe(.0))]
     Problem(Box<Problem>),
     /// The write may have been applied, or may still be.
     #[error("the outcome is unknown: {reason}")]
     Unknown {
-        /// What kept the outcome from being known.
+        /// Why the outcome is unknown.
         reason: String,
     },
-    /// No node took the call before the deadline; it was not applied.
-    #[error("no node answered within {:.1} s: {last}", .waited.as_secs_f64())]
+    /// No node accepted the request before the deadline. It was not applied.
+    #[error("no node responded within {:.1} s: {last}", .waited.as_secs_f64())]
     Unreachable {
         /// Time spent.
         waited: Duration,
         /// The last failure seen.
         last: String,
     },
-    /// A node answered something outside the contract.
-    #[error("unexpected answer from {node}: {reason}")]
+    /// A node's response violates the API.
+    #[error("unexpected response from {node}: {reason}")]
     Unexpected {
         /// `host:port` of the node.
         node: String,
-        /// What is wrong with the answer.
+        /// What is wrong with the response.
         reason: String,
     },
-    /// The cluster places keys by another hash than this client.
-    #[error("the ring of {node} cannot be used: {refusal}")]
+    /// The cluster uses a different key hash than this client.
+    #[error("cannot use the ring from {node}: {refusal}")]
     OtherHash {
         /// Name of the node.
         node: String,
         /// Names both hashes.
         refusal: SnapshotError,
     },
-    /// The key cannot be sent.
+    /// The key is invalid.
     #[error(transparent)]
     Key(#[from] KeyPathError),
-    /// Some other argument cannot be sent.
+    /// Another argument is invalid.
     #[error("{reason}")]
     Argument {
         /// What is wrong with it.
@@ -55,7 +55,7 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// The problem, if a node stated one.
+    /// The problem document, if a node returned one.
     pub fn problem(&self) -> Option<&Problem> {
         match self {
             Self::Problem(problem) => Some(problem),
@@ -68,7 +68,7 @@ impl ClientError {
         }
     }
 
-    /// Whether the cluster was not founded yet.
+    /// Whether the cluster is not bootstrapped yet.
     pub fn is_not_initialised(&self) -> bool {
         self.problem().is_some_and(|problem| problem.code == ProblemCode::ClusterNotInitialised)
     }
@@ -78,7 +78,7 @@ impl ClientError {
         self.problem().is_some_and(|problem| problem.code == ProblemCode::AlreadyInitialised)
     }
 
-    /// Whether the call had an effect.
+    /// Whether the request was applied.
     pub fn outcome(&self) -> Outcome {
         match self {
             Self::Problem(problem) => problem.outcome,

@@ -49,7 +49,7 @@ pub(super) async fn exchange(
             None => continue,
         }
     }
-    Exchange::NotSent(format!("{}: connections are closed at once", pool.authority()))
+    Exchange::NotSent(format!("{}: the node closes new connections immediately", pool.authority()))
 }
 
 /// `None` if the connection turned out to be closed before a byte was sent.
@@ -73,15 +73,17 @@ async fn send(
                 }
                 return Some(broken(pool, &root_cause(error.error())));
             }
-            Err(_) => return Some(broken(pool, "no answer before the deadline")),
+            Err(_) => return Some(broken(pool, "no response before the deadline")),
         };
     let (head, body) = answer.into_parts();
     let body = Limited::new(body, ANSWER_BYTES_MAX).collect();
     let body = match timeout_at(deadline, body).await {
         Ok(Ok(body)) => body.to_bytes(),
-        Ok(Err(error)) => return Some(broken(pool, &format!("the answer broke off: {error}"))),
+        Ok(Err(error)) => {
+            return Some(broken(pool, &format!("the response was interrupted: {error}")));
+        }
         Err(_) => {
-            return Some(broken(pool, "the answer was not complete before the deadline"));
+            return Some(broken(pool, "the response did not complete before the deadline"));
         }
     };
     pool.give_back(connection);

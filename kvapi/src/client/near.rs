@@ -1,4 +1,4 @@
-//! Answers that are kept here for stale reads.
+//! The client-side cache for stale reads.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use crate::headers::Consistency;
 /// Bytes that an answer takes beside its key and value, roughly.
 const OVERHEAD: usize = 256;
 
-/// Limits of the answers that are kept for stale reads.
+/// Limits of the client-side cache for stale reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NearCacheOptions {
-    /// Memory for them.
+    /// Maximum size of the cache in bytes.
     pub bytes_max: u64,
-    /// No answer is older than this; the nodes are asked instead.
+    /// Maximum age of a cached response. Older entries are read from the cluster again.
     pub age_max: Duration,
 }
 

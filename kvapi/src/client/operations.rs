@@ -1,4 +1,4 @@
-//! The calls of the API as methods, and the keeping of the ring.
+//! The API calls as methods, and ring refresh.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -78,19 +78,19 @@ impl Client {
         }
     }
 
-    /// Asks a node where a key lives and who leads its partition.
+    /// Queries a node for a key's partition, owners and leader.
     pub async fn locate(&self, key: &[u8]) -> Result<LocateAnswer, ClientError> {
         check_key(key)?;
         let path = locate_path(key);
         self.json(Method::GET, &path, Target::Any, None::<&()>).await
     }
 
-    /// Fetches the ring document from any node, without keeping it.
+    /// Fetches the ring document from any node, without caching it.
     pub async fn ring(&self) -> Result<RingDocument, ClientError> {
         self.json(Method::GET, RING_PATH, Target::Any, None::<&()>).await
     }
 
-    /// What the node at this address says about itself.
+    /// Returns information about the node at this address.
     pub async fn node_info(&self, address: &str) -> Result<NodeInfo, ClientError> {
         let target = Target::Node(Arc::from(address));
         self.json(Method::GET, NODE_PATH, target, None::<&()>).await
@@ -102,12 +102,12 @@ impl Client {
         self.json(Method::GET, PARTITIONS_PATH, target, None::<&()>).await
     }
 
-    /// What a node says about the cluster: one that reaches a majority, if an endpoint does.
+    /// Returns the cluster status, preferably from a node that can reach a majority.
     pub async fn status(&self) -> Result<ClusterStatus, ClientError> {
         self.status_at(STATUS_PATH).await
     }
 
-    /// The same with every replica of each node.
+    /// Like [`Client::status`], but also lists each node's replicas.
     pub async fn status_with_replicas(&self) -> Result<ClusterStatus, ClientError> {
         self.status_at(&format!("{STATUS_PATH}?replicas=true")).await
     }
@@ -133,12 +133,13 @@ impl Client {
         Ok(found.map_or(first, |(status, _)| status))
     }
 
-    /// Asks any node a question.
+    /// Sends a `GET` request to any node and parses the JSON response.
     pub async fn ask<Answer: DeserializeOwned>(&self, path: &str) -> Result<Answer, ClientError> {
         self.json(Method::GET, path, Target::Any, None::<&()>).await
     }
 
-    /// Gives any node an order of `/v1/admin`; it is not repeated unless it surely was not carried out.
+    /// Sends an `/v1/admin` command to any node. Retries only if the command was certainly not
+    /// executed.
     pub async fn order<Answer: DeserializeOwned>(
         &self,
         path: &str,
@@ -147,12 +148,12 @@ impl Client {
         self.json(Method::POST, path, Target::Any, Some(body)).await
     }
 
-    /// Founds the cluster.
+    /// Bootstraps the cluster.
     pub async fn init(&self, request: &InitRequest) -> Result<InitAnswer, ClientError> {
         self.json(Method::POST, INIT_PATH, Target::Any, Some(request)).await
     }
 
-    /// Moves the leadership of a partition.
+    /// Transfers the leadership of a partition.
     pub async fn transfer(&self, request: &TransferRequest) -> Result<TransferAnswer, ClientError> {
         self.json(Method::POST, TRANSFER_PATH, Target::Any, Some(request)).await
     }
@@ -192,8 +193,8 @@ impl Client {
         Ok(Self { pinned, ..self.clone() })
     }
 
-    /// Fetches the ring, verifies it and routes by it from now on. Each node is asked once; an
-    /// older ring than the one at hand is ignored, a contradicting one refused.
+    /// Fetches and verifies the ring, and uses it for routing. Each node is queried once. An older
+    /// ring is ignored, and a conflicting ring is rejected.
     pub async fn refresh(&self) -> Result<Arc<RouteTable>, ClientError> {
         self.refresh_from(None).await
     }
@@ -222,8 +223,8 @@ impl Client {
                 Ok(document) => match self.shared.install(document) {
                     Ok(routes) => return Ok(routes),
                     Err(error) => {
-                        tracing::warn!(node = %authority, %error, "refused a ring");
-                        let reason = format!("refused its ring: {error}");
+                        tracing::warn!(node = %authority, %error, "rejected a ring");
+                        let reason = format!("rejected its ring: {error}");
                         let node = authority.as_ref().to_owned();
                         failure = Some(ClientError::Unexpected { node, reason });
                     }
@@ -237,7 +238,7 @@ impl Client {
         }
         Err(failure.unwrap_or_else(|| ClientError::Unreachable {
             waited: started.elapsed(),
-            last: "there is no node to ask".to_owned(),
+            last: "no node to query".to_owned(),
         }))
     }
 
@@ -430,7 +431,7 @@ fn server_of(answer: &Response<Bytes>) -> String {
 
 fn value_of(answer: Response<Bytes>) -> Result<Value, ClientError> {
     let Some(version) = version_of(answer.headers()) else {
-        return Err(unexpected(&answer, "a value came without an ETag"));
+        return Err(unexpected(&answer, "the response has a value but no ETag"));
     };
     let content_type = text_of(answer.headers(), &header::CONTENT_TYPE);
     let content_type = content_type.unwrap_or(CONTENT_TYPE_DEFAULT).to_owned();

@@ -1,7 +1,7 @@
-//! Where to send the calls of a partition first: the ring, the addresses, and learned leaders.
+//! The routing table: the ring, node addresses and learned leaders.
 //!
-//! A table is immutable but for the learned leaders, which are plain hints: a wrong one costs a
-//! refusal that names the right one, never a wrong answer.
+//! A table is immutable except for the learned leaders. They are only hints: a wrong hint costs one
+//! rejected request that names the right leader, and never causes a wrong result.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -13,7 +13,7 @@ use crate::kv::{DirectoryNode, Health, RingDocument};
 /// Marks a partition without a learned leader.
 const NOBODY: u32 = u32::MAX;
 
-/// Routes under one ring and one directory.
+/// The routes for one ring and one directory.
 #[derive(Debug)]
 pub struct RouteTable {
     ring: Ring,
@@ -26,7 +26,7 @@ pub struct RouteTable {
 }
 
 impl RouteTable {
-    /// Routes by a verified document, without any learned leader.
+    /// Builds the routes from a verified document, with no learned leaders.
     pub fn new(document: RingDocument) -> Self {
         let ring = Ring::new(Arc::new(document.snapshot));
         let nodes = document.directory.nodes;
@@ -38,7 +38,7 @@ impl RouteTable {
         Self { ring, directory_revision, nodes, members, leaders }
     }
 
-    /// Takes over the leaders that an older table learned and that this one has an address for.
+    /// Copies the learned leaders from an older table, if this table has their addresses.
     pub fn inherit(&self, older: &RouteTable) {
         for (partition, leader) in (0..).map(PartitionId::new).zip(&older.leaders) {
             let known = older.nodes.get(leader.load(Ordering::Relaxed) as usize);
@@ -69,28 +69,29 @@ impl RouteTable {
         &self.nodes
     }
 
-    /// The place in [`RouteTable::nodes`] of the node with this name.
+    /// The index in [`RouteTable::nodes`] of the node with this name.
     pub fn node_by_name(&self, name: &str) -> Option<usize> {
         self.nodes.iter().position(|node| node.name.as_str() == name)
     }
 
-    /// The place in [`RouteTable::nodes`] of the node with this `host:port`.
+    /// The index in [`RouteTable::nodes`] of the node with this `host:port`.
     pub fn node_by_address(&self, address: &str) -> Option<usize> {
         self.nodes.iter().position(|node| node.client_address == address)
     }
 
-    /// The place in [`RouteTable::nodes`] of the leader learned for a partition.
+    /// The index in [`RouteTable::nodes`] of a partition's learned leader.
     pub fn leader(&self, partition: PartitionId) -> Option<usize> {
         let leader = self.leaders.get(partition.as_usize())?.load(Ordering::Relaxed);
         (leader != NOBODY).then_some(leader as usize)
     }
 
-    /// The place of the node to ask first: the learned leader, else the primary.
+    /// The index of the node to try first: the learned leader, or else the primary.
     pub fn first(&self, partition: PartitionId) -> Option<usize> {
         self.leader(partition).or_else(|| self.owners(partition).next())
     }
 
-    /// The places of all owners with an address, the primary first but nodes that are down last.
+    /// The indexes of all owners with an address. The primary comes first, and nodes that are down
+    /// come last.
     pub fn owners(&self, partition: PartitionId) -> impl Iterator<Item = usize> + '_ {
         let known = self.ring.owners(partition).iter().filter_map(|owner| {
             let place = *self.members.get(owner.as_usize())?;
@@ -101,7 +102,7 @@ impl RouteTable {
         known.filter(move |place| !is_down(place)).chain(down)
     }
 
-    /// The places of the owners that are not down.
+    /// The indexes of the owners that are not down.
     pub fn live_owners(&self, partition: PartitionId) -> impl Iterator<Item = usize> + '_ {
         self.owners(partition).filter(|place| self.nodes[*place].health != Health::Down)
     }
@@ -115,7 +116,7 @@ impl RouteTable {
         }
     }
 
-    /// Forgets a partition's leader, if it still is this node.
+    /// Forgets a partition's leader, if it is still this node.
     pub fn forget(&self, partition: PartitionId, node: usize) {
         if let Some(leader) = self.leaders.get(partition.as_usize()) {
             let _ =

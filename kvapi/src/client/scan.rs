@@ -1,4 +1,4 @@
-//! Listing keys: a page, or all of them as a stream.
+//! Scans: one page of keys, or all keys as a stream.
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
@@ -12,15 +12,15 @@ use crate::scan::{PAGE_KEYS_MAX, SCAN_PATH, ScanItem, ScanOrder, ScanPage};
 /// Which keys to list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanOptions {
-    /// Only keys that begin with this.
+    /// Only keys with this prefix.
     pub prefix: Bytes,
-    /// Only keys after this one, in the order of the listing.
+    /// Only keys after this key, in scan order.
     pub after: Option<Bytes>,
-    /// Leave the values out.
+    /// Omit the values.
     pub keys_only: bool,
-    /// The order.
+    /// The scan order.
     pub order: ScanOrder,
-    /// Keys that are asked for at a time.
+    /// Number of keys to request per page.
     pub page_keys: u32,
 }
 
@@ -36,18 +36,18 @@ impl Default for ScanOptions {
     }
 }
 
-/// A key that was listed.
+/// A key returned by a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedKey {
     /// The key.
     pub key: Bytes,
-    /// Its version.
+    /// The key's version.
     pub version: u64,
-    /// The value; none if only keys were asked for.
+    /// The value; `None` if only keys were requested.
     pub value: Option<Bytes>,
     /// The value's media type, if one was stored.
     pub content_type: Option<String>,
-    /// When it expires, in unix milliseconds; never, if not said.
+    /// When the key expires, in Unix milliseconds; `None` if it does not expire.
     pub expires_at_ms: Option<u64>,
 }
 
@@ -55,7 +55,8 @@ pub struct ListedKey {
 type Page = (Vec<ListedKey>, Option<Bytes>);
 
 impl Client {
-    /// Lists all keys of a range, page by page. Keys that nobody touches meanwhile come exactly once.
+    /// Lists all keys in a range, page by page. Keys that are not modified during the scan appear
+    /// exactly once.
     pub fn scan(
         &self,
         options: ScanOptions,
@@ -69,7 +70,7 @@ impl Client {
         pages.try_flatten()
     }
 
-    /// Lists one page, and says after which key the next one begins.
+    /// Lists one page, and returns the key after which the next page starts.
     pub async fn scan_page(&self, options: &ScanOptions) -> Result<Page, ClientError> {
         self.scan_page_without(options, &[]).await
     }
@@ -100,7 +101,7 @@ impl Client {
         let ScanPage { items, next, next_b64 } = self.ask(&path).await?;
         let unreadable = || ClientError::Unexpected {
             node: "a node".to_owned(),
-            reason: "a listing has a key or a value that is no base64".to_owned(),
+            reason: "a scan returned a key or value that is not valid base64".to_owned(),
         };
         let keys = items.into_iter().map(|item| listed(item).ok_or_else(unreadable));
         let next = match (&next, &next_b64) {

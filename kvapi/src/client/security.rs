@@ -1,4 +1,4 @@
-//! Whom a client trusts, and how it shows who it is.
+//! TLS and authentication for clients.
 
 use std::fmt;
 use std::io;
@@ -15,43 +15,43 @@ use tokio_rustls::TlsConnector;
 
 use crate::stream::Stream;
 
-/// What a client has been given to reach a secure cluster.
+/// A client's credentials for a secure cluster.
 #[derive(Clone, Copy, Default)]
 pub struct ClientCredentials<'a> {
-    /// Certificates of the authorities that the nodes' certificates come from, as PEM.
+    /// The CA certificates that sign the nodes' certificates, as PEM.
     pub authorities: &'a [u8],
     /// The client's token.
     pub token: Option<&'a str>,
-    /// A certificate of its own and that one's key, as PEM.
+    /// A client certificate and its private key, as PEM.
     pub certificate: Option<(&'a [u8], &'a [u8])>,
 }
 
-/// Makes the connections of a client to a secure cluster. Cheap to clone.
+/// A client's TLS configuration and token. Cheap to clone.
 #[derive(Clone)]
 pub struct Security {
     connector: TlsConnector,
     token: Option<HeaderValue>,
 }
 
-/// Why credentials cannot be used. None of them tells a secret.
+/// Why credentials are unusable. The errors never contain secrets.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SecurityError {
-    /// There is no certificate of an authority.
-    #[error("no certificate of an authority was found")]
+    /// No CA certificate was found.
+    #[error("no CA certificate found")]
     NoAuthority,
     /// A certificate or a key cannot be read.
-    #[error("a certificate or its key cannot be used: {reason}")]
+    #[error("invalid certificate or private key: {reason}")]
     Certificate {
         /// What is wrong with it.
         reason: String,
     },
-    /// The token has characters that none has.
-    #[error("the token is not one: it begins with `rk_`")]
+    /// The token is malformed.
+    #[error("invalid token: expected `rk_<id>_<secret>`")]
     Token,
 }
 
 impl Security {
-    /// Takes credentials into use.
+    /// Validates and loads the credentials.
     pub fn new(credentials: &ClientCredentials<'_>) -> Result<Self, SecurityError> {
         let refused =
             |error: &dyn fmt::Display| SecurityError::Certificate { reason: error.to_string() };
@@ -79,12 +79,12 @@ impl Security {
         Ok(Self { connector: TlsConnector::from(Arc::new(config)), token })
     }
 
-    /// The header that names the client, if it has a token.
+    /// The `Authorization` header, if the client has a token.
     pub fn authorization(&self) -> Option<&HeaderValue> {
         self.token.as_ref()
     }
 
-    /// Encrypts a new connection to a node at `host:port`, and checks that it is one.
+    /// Performs the TLS handshake with the node at `host:port` and verifies its certificate.
     pub async fn connect(&self, stream: TcpStream, authority: &str) -> io::Result<Stream> {
         let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
@@ -95,7 +95,7 @@ impl Security {
     }
 }
 
-/// The secret stays out of it.
+/// Omits the secret.
 impl fmt::Debug for Security {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Security").field("has_token", &self.token.is_some()).finish()
@@ -120,11 +120,11 @@ fn told(error: &io::Error) -> String {
     let cause = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match cause {
         Some(rustls::Error::InvalidMessage(_)) => {
-            "the node does not use TLS: give its address with http://".to_owned()
+            "the node does not use TLS: use an http:// address".to_owned()
         }
         Some(rustls::Error::InvalidCertificate(
             CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        )) => "the node's certificate comes from another authority than the one given".to_owned(),
+        )) => "the node's certificate is not signed by the configured CA".to_owned(),
         Some(rustls::Error::InvalidCertificate(
             CertificateError::Expired | CertificateError::ExpiredContext { .. },
         )) => {

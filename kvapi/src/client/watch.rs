@@ -1,4 +1,4 @@
-//! Watching keys: a stream that goes on by itself after a node has gone.
+//! Watches: a stream of events that resumes automatically when a node fails.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -34,55 +34,55 @@ const EVENT_BYTES_MAX: usize = 32 << 20;
 /// Which keys to watch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchOptions {
-    /// Only keys that begin with this.
+    /// Only keys with this prefix.
     pub prefix: Bytes,
-    /// The token to go on from; from now on, if there is none.
+    /// The resume token to continue from. By default the watch starts now.
     pub from: Option<String>,
-    /// Whether values are wanted.
+    /// Whether events include values.
     pub values: bool,
-    /// Whether [`Watched::Touched`] and [`Watched::ReadOnly`] are told, too.
+    /// Whether to also report [`Watched::Touched`] and [`Watched::ReadOnly`].
     pub all: bool,
 }
 
-/// What a watch tells.
+/// An event of a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Watched {
-    /// A key has another value.
+    /// The key was written.
     Put {
         /// The key.
         key: Bytes,
-        /// Its version since then.
+        /// The key's new version.
         version: u64,
-        /// The value, if values are wanted and the key still has it.
+        /// The value, if values were requested and the key has not been written again.
         value: Option<Bytes>,
     },
-    /// A key is absent now.
+    /// The key was deleted or has expired.
     Removed {
         /// The key.
         key: Bytes,
         /// The version of the removal.
         version: u64,
-        /// Whether its value expired; else it was deleted.
+        /// Whether the key expired rather than being deleted.
         has_expired: bool,
     },
-    /// A key's value is kept for another time; it has the same version as before.
+    /// The key's expiry changed. Its version is unchanged.
     Touched {
         /// The key.
         key: Bytes,
     },
-    /// A partition takes no more writes for now, and all that took effect there has been told.
+    /// A partition became read-only, and all its earlier writes have been reported.
     ReadOnly {
-        /// Its number.
+        /// The partition.
         partition: u32,
-        /// The version since when.
+        /// The version at which the partition became read-only.
         version: u64,
     },
-    /// Some of what happened cannot be told any more: all keys follow that there are, and then what happens to them. A
-    /// key that does not follow is absent.
+    /// Some events are no longer available. The watch lists all existing keys and then continues
+    /// with new events. A key that is not listed does not exist.
     Restarted,
-    /// A key that is there, after [`Watched::Restarted`].
+    /// An existing key, listed after [`Watched::Restarted`].
     Listed(ListedKey),
-    /// With this token a watch goes on after all that was told before.
+    /// A resume token. Pass it to continue after the last event you received.
     Token(String),
 }
 
@@ -113,8 +113,9 @@ enum Opened {
 }
 
 impl Client {
-    /// Watches keys. What happens to each of them comes in order and once, also while nodes come and go. An error ends the
-    /// stream: a node rejected the watch permanently, none responded at the start, or another cluster has taken the addresses.
+    /// Watches keys. Each key's events arrive in order and exactly once, even when nodes fail or
+    /// join. An error ends the stream: a node rejected the watch permanently, no node responded at
+    /// the start, or another cluster has taken the addresses.
     pub fn watch(
         &self,
         options: WatchOptions,
@@ -258,7 +259,7 @@ impl Watcher {
         let routes = self.client.routes();
         let Some(node) = self.client.choose(&call, routes.as_deref(), &self.avoided) else {
             self.avoided.clear();
-            return Ok(Opened::Unreachable("no node answers".to_owned()));
+            return Ok(Opened::Unreachable("no node responds".to_owned()));
         };
         self.avoided.push(Arc::clone(&node.authority));
         let pool = self.client.shared.pool(&node.authority)?;
@@ -275,7 +276,7 @@ impl Watcher {
         let (answer, connection) = match timeout(options.deadline, asked).await {
             Ok(Ok(answered)) => answered,
             Ok(Err(reason)) => return Ok(Opened::Unreachable(reason)),
-            Err(_) => return Ok(Opened::Unreachable("no answer in time".to_owned())),
+            Err(_) => return Ok(Opened::Unreachable("request timed out".to_owned())),
         };
         let (head, body) = answer.into_parts();
         if matches!(head.status, StatusCode::OK | StatusCode::GONE) {

@@ -1,8 +1,8 @@
-//! Writes, and how they are repeated.
+//! Writes and their retries.
 //!
-//! A write with a condition, a counter, an append and a batch carry a name of their own: after a failure that leaves
-//! open what became of them they are sent again, and take effect once. A plain write does so if its caller asks for
-//! it, since its outcome often does not matter.
+//! Conditional writes, increments, appends and batches carry an idempotency key. If their outcome
+//! is unknown they are retried, and applied once. A plain write does this only on request, because
+//! its outcome often does not matter.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::Ordering;
@@ -26,7 +26,7 @@ use crate::ttl::Ttl;
 const WINDOW_SECONDS: u64 = 60;
 
 impl Client {
-    /// Writes a key. [`ClientError::Unknown`] means that the value may or may not be there.
+    /// Writes a key. After [`ClientError::Unknown`], the write may or may not have been applied.
     pub async fn put(
         &self,
         key: &[u8],
@@ -44,7 +44,7 @@ impl Client {
         written(&self.write(key, call, is_conditional || options.once).await?)
     }
 
-    /// Deletes a key; also fine when it is absent.
+    /// Deletes a key. Succeeds even if the key does not exist.
     pub async fn delete(
         &self,
         key: &[u8],
@@ -56,7 +56,7 @@ impl Client {
         Ok(told(&answer))
     }
 
-    /// Adds to the number under a key, which counts as 0 while it is absent. Returns the new number.
+    /// Adds to a counter and returns its new value. A missing key counts as 0.
     pub async fn increment(
         &self,
         key: &[u8],
@@ -69,11 +69,12 @@ impl Client {
         call.headers.extend(options.precondition.to_header());
         let answer = self.write(key, call, true).await?;
         let number = std::str::from_utf8(answer.body()).ok().and_then(|text| text.parse().ok());
-        let number = number.ok_or_else(|| unexpected(&answer, "the new number is none"))?;
+        let number =
+            number.ok_or_else(|| unexpected(&answer, "the new counter value is not a number"))?;
         Ok((number, told(&answer)))
     }
 
-    /// Adds to the end of a value, which counts as empty while the key is absent.
+    /// Appends to a value. A missing key counts as empty.
     pub async fn append(&self, key: &[u8], value: Bytes) -> Result<WriteAnswer, ClientError> {
         let mut call = key_call(Method::POST, key, Effect::Write)?;
         call.uri = uri(&format!("{}?op=append", call.uri.path()))?;
@@ -81,7 +82,7 @@ impl Client {
         written(&self.write(key, call, true).await?)
     }
 
-    /// Changes how long a value is kept, and nothing else. An absent key is a problem.
+    /// Changes only a key's expiry. Fails if the key does not exist.
     pub async fn touch(
         &self,
         key: &[u8],
@@ -98,7 +99,7 @@ impl Client {
         }
     }
 
-    /// Executes many operations. Those that failed say so in their results, unless the batch is atomic.
+    /// Executes a batch. Unless the batch is atomic, failed operations are reported in their results.
     pub async fn batch(&self, request: &BatchRequest) -> Result<BatchAnswer, ClientError> {
         let call = batch_call(request, Effect::Write)?;
         let (name, started) = (name(), Instant::now());
@@ -111,7 +112,7 @@ impl Client {
                 Some(_) => timeout_at(started + self.shared.options.deadline, sent)
                     .await
                     .unwrap_or_else(|_late| {
-                        Err(ClientError::Unknown { reason: "no answer in time".to_owned() })
+                        Err(ClientError::Unknown { reason: "request timed out".to_owned() })
                     }),
             };
             for key in request.ops.iter().filter_map(BatchOp::key_bytes) {
@@ -228,7 +229,7 @@ fn results_of(
     }
     let results = parse::<BatchAnswer>(answer)?.results;
     if results.len() != request.ops.len() {
-        return Err(unexpected(answer, "not every operation has a result"));
+        return Err(unexpected(answer, "the batch response lacks results for some operations"));
     }
     Ok(results)
 }
@@ -251,7 +252,7 @@ fn settle(
         match before {
             Some(before) => before,
             None if was_lost && is_write => {
-                let detail = "an earlier attempt may have taken effect";
+                let detail = "an earlier attempt may have been applied";
                 let problem = Problem::new(ProblemCode::OutcomeUnknown, detail);
                 let (status, outcome) = (problem.status, problem.outcome);
                 OpResult { status, outcome, problem: Some(problem), ..OpResult::default() }
@@ -278,7 +279,7 @@ fn name() -> HeaderValue {
 fn set_content_type(headers: &mut HeaderMap, text: Option<&str>) -> Result<(), ClientError> {
     let Some(text) = text else { return Ok(()) };
     let value = HeaderValue::from_str(text).map_err(|_| ClientError::Argument {
-        reason: "the content type cannot stand in a header".to_owned(),
+        reason: "the content type is not a valid header value".to_owned(),
     })?;
     headers.insert(header::CONTENT_TYPE, value);
     Ok(())

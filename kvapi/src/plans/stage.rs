@@ -1,21 +1,22 @@
-//! How far plans and their moves are.
+//! Plan phases and move stages.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// How far a plan is.
+/// The phase of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PlanPhase {
-    /// Its ring is not published: copies are made and verified.
+    /// Replicas are being transferred and verified. The new ring is not published yet.
     Moving,
-    /// Its ring is in force. Groups take over, and old copies stay until the grace ends.
+    /// The new ring is published. Groups switch to their new owners, and old replicas remain until
+    /// the grace period ends.
     Published,
-    /// Nothing is left to do.
+    /// The plan is complete.
     Finished,
-    /// It was given up; the ring before it stays in force.
+    /// The plan was aborted, and the previous ring remains current.
     Aborted,
 }
 
@@ -30,29 +31,29 @@ impl fmt::Display for PlanPhase {
     }
 }
 
-/// Where a move is: the steps in their order, then what else can be said of it.
+/// The stage of a move: the steps in order, followed by the blocked and final states.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum MoveStage {
-    /// It waits for its turn.
+    /// The move is waiting to start.
     Pending,
-    /// The target takes a snapshot.
+    /// The target is receiving a snapshot.
     Copying,
-    /// The target takes the log up to the watermark.
+    /// The target is replaying the log up to the watermark.
     CatchingUp,
-    /// The copy is equal to the others; publication waits for the other moves.
+    /// The new replica matches the others. Publication waits for the remaining moves.
     Verified,
     /// The group changes its voters.
     Swapping,
-    /// The new owner serves; the old copy stays until the grace ends.
+    /// The new owner is serving. The old replica remains until the grace period ends.
     Serving,
-    /// The old copy is being deleted.
+    /// The old replica is being deleted.
     Retiring,
-    /// It cannot go on for now.
+    /// The move cannot currently make progress.
     Blocked,
-    /// Nothing is left to do.
+    /// The move is complete.
     Done,
-    /// It was given up.
+    /// The move was aborted.
     Aborted,
 }
 
@@ -89,7 +90,7 @@ impl MoveStage {
     }
 }
 
-/// For people: `catching up`.
+/// The human-readable name, such as `catching up`.
 impl fmt::Display for MoveStage {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {

@@ -57,7 +57,7 @@ fn a_problem_stands_on_the_wire_as_the_contract_says() {
     let json: serde_json::Value = serde_json::from_slice(response.body()).expect("JSON");
     let want = serde_json::json!({
         "type": "urn:ringkv:problem:precondition-failed",
-        "title": "The condition is false",
+        "title": "Precondition failed",
         "status": 412,
         "detail": "the key has version 7",
         "code": "precondition-failed",
