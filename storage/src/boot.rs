@@ -51,7 +51,10 @@ pub(super) fn collect(database: &Database) -> Result<Boot, StorageError> {
             return Err(contradiction(group, "the replica has no progress"));
         };
         if boot.tombstones.contains(&(group, record.replica)) {
-            return Err(contradiction(group, "the replica ended here and yet has a record"));
+            return Err(contradiction(
+                group,
+                "the replica was removed from this node but still has a record",
+            ));
         }
         let mut generation_max = record.generation;
         if let Some(partition) = group.partition() {
@@ -62,7 +65,7 @@ pub(super) fn collect(database: &Database) -> Result<Boot, StorageError> {
         boot.replicas.push(BootReplica { group, record, progress, tail, generation_max });
     }
     if let Some(&group) = meta.progress.keys().next() {
-        return Err(contradiction(group, "there is progress of a replica without a record"));
+        return Err(contradiction(group, "a replica has progress but no record"));
     }
 
     for (partition, list) in generations {
@@ -74,7 +77,7 @@ pub(super) fn collect(database: &Database) -> Result<Boot, StorageError> {
         }
     }
     for range in unreadable {
-        tracing::warn!("a block cannot be read: what no replica needs around it is deleted");
+        tracing::warn!("a block is unreadable: deleting the unused data around it");
         database.delete_data(&range)?;
     }
     for (group, _) in &boot.tombstones {
@@ -169,7 +172,7 @@ fn read_meta(database: &Database) -> Result<Meta, StorageError> {
                 let change: ViewChange = codec::decode(&key, &value)?;
                 let state = meta.cluster.as_mut().map(Arc::make_mut);
                 state.and_then(|state| change.apply_to(state)).ok_or_else(|| {
-                    let what = "the change does not go on from the cluster state".to_owned();
+                    let what = "the change does not apply to the stored cluster state".to_owned();
                     StorageError::contradiction(Family::Meta, &key, what)
                 })?;
             }
@@ -212,7 +215,7 @@ fn read_tail(
         let entry = codec::decode_entry(group, index, value)?;
         if index != expected || entry.get_term() < term {
             let what = format!(
-                "the log goes on with index {index}, term {} after index {}, term {term}",
+                "the log continues with index {index}, term {} after index {}, term {term}",
                 entry.get_term(),
                 expected.get() - 1,
             );
@@ -232,9 +235,9 @@ fn read_tail(
 }
 
 pub(super) fn parse_index(key: &[u8]) -> Result<LogIndex, StorageError> {
-    keys::parse_log(key).map(|(_, index)| index).ok_or_else(|| {
-        StorageError::contradiction(Family::Log, key, "the key is none of a log".to_owned())
-    })
+    keys::parse_log(key)
+        .map(|(_, index)| index)
+        .ok_or_else(|| StorageError::contradiction(Family::Log, key, "not a log key".to_owned()))
 }
 
 /// What there is data of.
@@ -263,7 +266,7 @@ fn generations(
         let (partition, generation) = match (iterator.key(), iterator.status()) {
             (Some(key), _) => {
                 let Some((partition, generation, _)) = keys::parse_data(key) else {
-                    let what = "the key is none of a record".to_owned();
+                    let what = "not a record key".to_owned();
                     return Err(StorageError::contradiction(Family::Data, key, what));
                 };
                 (partition, generation)

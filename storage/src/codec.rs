@@ -64,7 +64,7 @@ pub fn decode_entry(group: GroupId, index: LogIndex, bytes: &[u8]) -> Result<Ent
     }
     let (header, rest) = bytes
         .split_first_chunk::<ENTRY_HEADER_BYTES>()
-        .ok_or_else(|| malformed("the entry ends within its header"))?;
+        .ok_or_else(|| malformed("the entry is truncated in its header"))?;
     let kind = match header[1] {
         TYPE_NORMAL => EntryType::EntryNormal,
         TYPE_CONFIGURATION => EntryType::EntryConfChange,
@@ -75,7 +75,7 @@ pub fn decode_entry(group: GroupId, index: LogIndex, bytes: &[u8]) -> Result<Ent
     let term = u64::from_le_bytes([t0, t1, t2, t3, t4, t5, t6, t7]);
     let context_bytes = u32::from_le_bytes([c0, c1, c2, c3]) as usize;
     if context_bytes > rest.len() {
-        return Err(malformed("the entry ends within its context"));
+        return Err(malformed("the entry is truncated in its context"));
     }
     let (context, data) = rest.split_at(context_bytes);
 

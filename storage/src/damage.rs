@@ -46,11 +46,11 @@ impl Database {
                 if damaged.is_empty() {
                     self.compact_by_itself(true);
                     if let Err(error) = fs::remove_file(self.path().join(LIST)) {
-                        tracing::warn!(%error, "the list of damaged files cannot be removed");
+                        tracing::warn!(%error, "cannot remove the list of damaged files");
                     }
                 }
             }
-            Err(error) => tracing::debug!(%error, "the table files cannot be listed"),
+            Err(error) => tracing::debug!(%error, "cannot list the table files"),
         }
         damaged.iter().cloned().collect()
     }
@@ -60,7 +60,7 @@ impl Database {
         let options = [("disable_auto_compactions", off)];
         for family in Family::ALL {
             if let Err(error) = self.inner.db.set_options_cf(self.family(family), &options) {
-                tracing::warn!(%family, %error, "compactions cannot be switched on or off");
+                tracing::warn!(%family, %error, "cannot pause or resume compactions");
             }
         }
     }
@@ -92,7 +92,7 @@ fn remember(directory: &Path, file: &str) {
         list.sync_all()
     };
     if let Err(error) = append() {
-        tracing::warn!(%error, file, "the damaged file is not remembered");
+        tracing::warn!(%error, file, "cannot record the damaged file");
     }
 }
 

@@ -150,7 +150,7 @@ impl Database {
             due.push(row);
             iterator.next();
         }
-        iterator.status().map_err(StorageError::engine("looking for what has expired"))?;
+        iterator.status().map_err(StorageError::engine("scanning for expired keys"))?;
         Ok((due, next_ms))
     }
 }

@@ -134,7 +134,7 @@ pub enum Damage {
     #[error("RocksDB cannot open it")]
     Engine(#[source] rocksdb::Error),
     /// The write-ahead log is broken before its end.
-    #[error("the write-ahead log is broken before its end")]
+    #[error("the write-ahead log is corrupt before its end")]
     Wal(#[source] WalDamage),
     /// RocksDB's manifest lacks something that was durable.
     #[error("the list of table files has lost records")]
@@ -158,8 +158,8 @@ pub enum OpenError {
     },
     /// There are files in it that are not a node's.
     #[error(
-        "data directory {path} is not empty and is not a ringkv data directory (it holds `{found}`): \
-         give the node an empty directory, or its own"
+        "data directory {path} is not empty and is not a ringkv data directory (it contains \
+         `{found}`): use the node's own data directory, or another, empty one"
     )]
     Foreign {
         /// The directory.
@@ -169,9 +169,9 @@ pub enum OpenError {
     },
     /// It is a node's, but without an identity.
     #[error(
-        "data directory {path} holds no node identity: its first start was cut short, or files are \
-         missing. If no node ever ran from it, empty it and start again; otherwise give the node a new \
-         directory and replace the old node with `kvctl replace`"
+        "data directory {path} holds no node identity: its first start was interrupted, or files \
+         are missing. Start the node with another, empty data directory. If a node ever ran from \
+         this one, then replace the old node with `kvctl replace`"
     )]
     Unfinished {
         /// The directory.
@@ -203,9 +203,9 @@ pub enum OpenError {
     },
     /// It does not open, and is not mended: what was promised from it may be gone.
     #[error(
-        "data directory {path} is damaged and is not repaired in place, since promises made from it \
-         may be lost: start the node with a new, empty directory (it gets a new identity) and replace \
-         the old one with `kvctl replace`"
+        "data directory {path} is damaged and cannot be repaired in place, because it may have \
+         lost acknowledged writes or votes: start the node with another, empty data directory (it \
+         gets a new identity) and replace the old node with `kvctl replace`"
     )]
     Damaged {
         /// The directory.

@@ -35,7 +35,7 @@ impl ReadPoint {
             let value = Bytes::copy_from_slice(value);
             let event = KeyEvent::parse(&key[DATA_PREFIX_BYTES..], &value);
             events.push(event.ok_or_else(|| {
-                StorageError::contradiction(Family::Data, key, "it is no event".to_owned())
+                StorageError::contradiction(Family::Data, key, "malformed event".to_owned())
             })?);
             iterator.next();
         }

@@ -19,7 +19,7 @@ pub(super) fn start_anew() -> ! {
     if let Some(name) = arguments.next() {
         program.arg0(name);
     }
-    let _ = writeln!(std::io::stderr(), "kvnode: the disk has room again: starting anew");
+    let _ = writeln!(std::io::stderr(), "kvnode: the disk has free space again: restarting");
     // It returns only when it fails.
     store_failed(&program.args(arguments).exec())
 }
@@ -31,8 +31,8 @@ pub fn store_failed(error: &dyn Error) -> ! {
     remember_for_next_start(&words);
     let advice = match words.contains("Corruption") {
         true => {
-            ". If it ends like this again, start the node with a new, empty data directory and replace the old one \
-             with `kvctl replace`"
+            ". If this happens again, start the node with another, empty data directory and \
+             replace the old node with `kvctl replace`"
         }
         false if words.contains("Input/output error") => {
             ". Start the node again once the disk works, or replace it with `kvctl replace`"
@@ -41,7 +41,7 @@ pub fn store_failed(error: &dyn Error) -> ! {
     };
     let _ = writeln!(
         std::io::stderr(),
-        "kvnode: the store failed, stopping since nothing is known of the disk: {words}{advice}",
+        "kvnode: the store failed, stopping because the state of the disk is unknown: {words}{advice}",
     );
     exit(EXIT_STORE_FAILED)
 }

@@ -69,7 +69,7 @@ pub enum AcceptError {
         offered: ClusterId,
     },
     /// The view is not of the cluster offered.
-    #[error("the view offered with cluster {offered} is of cluster {of}")]
+    #[error("the view offered for cluster {offered} belongs to cluster {of}")]
     ForeignView {
         /// The cluster offered.
         offered: ClusterId,
@@ -192,7 +192,7 @@ impl Directory {
                 begin(path).map_err(io("marking data directory"))?;
                 (true, Level::FIRST)
             }
-            Err(source) => return Err(io("reading the mark of data directory")(source)),
+            Err(source) => return Err(io("reading the marker file of data directory")(source)),
         };
         // Where another user owns it, as on some mounted volumes, whoever did that has decided.
         let _ = fs::set_permissions(path, Permissions::from_mode(0o700));

@@ -39,7 +39,7 @@ impl Database {
                 if entries.is_empty() {
                     return Ok(entries);
                 }
-                let what = format!("the log has a hole at index {expected}");
+                let what = format!("the log has a gap at index {expected}");
                 return Err(StorageError::contradiction(Family::Log, key, what));
             }
             bytes = bytes.saturating_add(value.len() as u64);

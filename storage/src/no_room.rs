@@ -33,7 +33,7 @@ pub(super) fn write<T>(
             done => return done,
         }
         if !std::mem::replace(&mut waits, true) {
-            tracing::warn!("the disk has no room at all: the node waits for some");
+            tracing::warn!("the disk has no free space at all: waiting for space");
         }
         match available(database.path())
             >= ROOM_MAX.min(database.unflushed_bytes() + FLUSH_BYTES_MIN)
@@ -58,7 +58,7 @@ pub(super) fn open<T>(
             Err(error) if error.is_out_of_space() => {
                 tracing::warn!(
                     error = chain(&error),
-                    "the disk has no room: the node waits for some"
+                    "the disk has too little free space: waiting for space"
                 );
             }
             done => return done,

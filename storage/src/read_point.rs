@@ -72,7 +72,7 @@ impl ReadPoint {
             (Some(_), None) | (None, Some(_)) => Err(StorageError::contradiction(
                 Family::Meta,
                 &record_key,
-                "record and progress of a replica are not both there".to_owned(),
+                "a replica's record or progress is missing".to_owned(),
             )),
         }
     }

@@ -52,7 +52,7 @@ impl StoreHandle {
         if error.what == StoreError::FORGOTTEN
             && let Err(error) = super::outdated::mark(self.database.path())
         {
-            tracing::error!(%error, "the data directory cannot be marked as outdated");
+            tracing::error!(%error, "cannot mark the data directory as outdated");
         }
         super::fatal::store_failed(error)
     }

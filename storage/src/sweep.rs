@@ -79,7 +79,7 @@ impl Database {
         for family in Family::ALL {
             let handle = self.family(family);
             if let Err(error) = self.inner.db.flush_cf(handle) {
-                tracing::warn!(%family, %error, "what is in memory cannot be written out");
+                tracing::warn!(%family, %error, "cannot flush the memtables");
             }
             // Little is left there, in the files of level 0.
             self.inner.db.compact_range_cf(handle, None::<&[u8]>, None::<&[u8]>);
@@ -98,7 +98,7 @@ impl Database {
     fn drop_files(&self, deleted: &mut Deleted) {
         match self.delete_data(&deleted.range) {
             Ok(files_went) => deleted.has_files = !files_went,
-            Err(error) => tracing::warn!(%error, "the files of deleted data cannot be removed"),
+            Err(error) => tracing::warn!(%error, "cannot remove the files of deleted data"),
         }
     }
 
@@ -136,7 +136,7 @@ impl Database {
             let directory = snapshot::directory_of(self.path(), partition, generation);
             // What cannot be deleted now is when the node starts.
             if let Err(error) = snapshot::discard(&directory) {
-                tracing::warn!(directory = %directory.display(), %error, "incoming files are left");
+                tracing::warn!(directory = %directory.display(), %error, "cannot delete incoming files");
             }
         }
         for generation in [generation, generation.system()] {

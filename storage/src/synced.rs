@@ -68,7 +68,7 @@ impl Database {
         self.sync_or_exit();
         if let Some(Err(error)) = end.map(|end| write(self.path(), WAL, end)) {
             // The old mark is still true, and a disk that is full or broken is told of elsewhere.
-            tracing::debug!(%error, "the mark of the write-ahead log stays behind");
+            tracing::debug!(%error, "cannot update the sync marker of the write-ahead log");
         }
     }
 }

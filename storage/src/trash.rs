@@ -100,7 +100,7 @@ fn delete_all(directories: &[PathBuf], mut go_on: impl FnMut(Instant, u64, u64) 
     let mut files = Vec::new();
     for directory in directories {
         if let Err(error) = list_into(&mut files, directory) {
-            tracing::warn!(%error, directory = %directory.display(), "files to delete are not listed");
+            tracing::warn!(%error, directory = %directory.display(), "cannot list the files to delete");
         }
     }
     let backlog = files.iter().filter_map(|file| fs::metadata(file).ok()).map(|it| it.len()).sum();
@@ -110,7 +110,7 @@ fn delete_all(directories: &[PathBuf], mut go_on: impl FnMut(Instant, u64, u64) 
             Ok(false) => break,
             // Somebody was faster.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(%error, file = %file.display(), "it cannot be deleted"),
+            Err(error) => tracing::warn!(%error, file = %file.display(), "cannot delete the file"),
         }
     }
     files.len()

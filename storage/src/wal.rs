@@ -48,7 +48,7 @@ pub(super) struct Position {
 
 /// A record of the log is damaged or missing, and no crash explains it.
 #[derive(Debug, Error)]
-#[error("{file}: the record at byte {offset} is damaged or missing, and the log did not end there")]
+#[error("{file}: the record at byte {offset} is damaged or missing before the end of the log")]
 pub struct WalDamage {
     /// The log file.
     pub file: PathBuf,
@@ -288,7 +288,11 @@ fn cut(store: &Path, tear: Position) -> io::Result<()> {
             file.set_len(tear.offset)?;
             file.sync_all()?;
             let (file, offset) = (path.display(), tear.offset);
-            tracing::warn!(%file, offset, "the write-ahead log was torn, as by a power cut; its end is dropped");
+            tracing::warn!(
+                %file,
+                offset,
+                "the write-ahead log has a torn tail, as after a power failure; discarding the tail"
+            );
         }
     }
     Ok(())

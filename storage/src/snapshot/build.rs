@@ -22,7 +22,7 @@ use super::file::{Description, Output, Snapshots, UNFINISHED};
 #[derive(Debug, Error)]
 pub enum BuildError {
     /// Group 0's state travels in its Raft snapshot; only partitions have files.
-    #[error("group 0 has no snapshot files")]
+    #[error("the membership service has no snapshot files")]
     NotAPartition,
     /// No replica of the group is on this node.
     #[error("this node holds no replica of group {0}")]

@@ -73,7 +73,7 @@ pub struct PlacedChunk {
 #[derive(Debug, Error)]
 pub enum ChunkError {
     /// The snapshot was dropped, or never was here: the taker starts over with another.
-    #[error("there is no snapshot {0} here")]
+    #[error("snapshot {0} not found on this node")]
     NoSnapshot(SnapshotId),
     /// The snapshot has fewer chunks.
     #[error("snapshot {id} has no chunk {number}")]

@@ -29,7 +29,7 @@ pub enum InstallError {
         generation: Generation,
     },
     /// Not the next chunk: nothing has changed, go on with the one expected.
-    #[error("chunk {found} came where chunk {expected} was due")]
+    #[error("received chunk {found}, expected chunk {expected}")]
     OutOfOrder {
         /// The chunk that is due.
         expected: u32,
@@ -37,7 +37,7 @@ pub enum InstallError {
         found: u32,
     },
     /// The chunk is damaged: nothing has changed, ask for it again.
-    #[error("chunk {number} was refused")]
+    #[error("chunk {number} was rejected")]
     Chunk {
         /// The chunk.
         number: u32,
@@ -46,7 +46,7 @@ pub enum InstallError {
         source: ChunkDamage,
     },
     /// Chunks are missing: go on with the one that is due.
-    #[error("{found} of {expected} chunks are there")]
+    #[error("only {found} of {expected} chunks were received")]
     Incomplete {
         /// How many chunks the manifest names.
         expected: u32,
@@ -54,10 +54,10 @@ pub enum InstallError {
         found: u32,
     },
     /// The chunks are whole, but not those of the manifest: start over.
-    #[error("the chunks together are not what the manifest says")]
+    #[error("the chunks do not match the manifest")]
     Mismatch,
     /// An earlier error left the files incomplete: start over.
-    #[error("the installation failed before and cannot go on")]
+    #[error("the installation failed earlier and cannot continue")]
     Failed,
     /// The store failed: start over.
     #[error(transparent)]
@@ -292,7 +292,7 @@ impl SnapshotInstaller {
         let directory = self.partial.path().to_owned();
         self.ingest(&directory, files)?;
         if let Err(error) = partial::discard(&directory) {
-            tracing::warn!(directory = %directory.display(), %error, "incoming files are left");
+            tracing::warn!(directory = %directory.display(), %error, "cannot delete incoming files");
         }
         Ok(())
     }
@@ -352,7 +352,7 @@ fn refuse_used_generation(
         if iterator.valid() {
             return Err(in_use);
         }
-        iterator.status().map_err(StorageError::engine("looking at a generation"))?;
+        iterator.status().map_err(StorageError::engine("inspecting a generation"))?;
     }
     Ok(())
 }

@@ -129,7 +129,7 @@ fn a_cluster_of_another_hash_is_refused_by_name() {
         assert!(matches!(error, OpenError::OtherHash { .. }), "{error}");
         let text = crate::error::chain(&error);
         assert!(text.contains("kvnode backup"), "{text}");
-        assert!(text.contains("made for hash xxh3-64 (seed 0, raw-bytes, version 1)"), "{text}");
+        assert!(text.contains("uses hash xxh3-64 (seed 0, raw-bytes, version 1)"), "{text}");
         assert!(text.contains("implements xxh3-64 (seed 0, tag-or-key, version 2)"), "{text}");
     }
 }

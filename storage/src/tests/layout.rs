@@ -104,9 +104,9 @@ fn bytes_that_are_no_entry_are_refused_by_name() {
     for (bytes, reason) in [
         (&b""[..], "the value is empty"),
         (b"\x02\0", "unknown format 2"),
-        (b"\x01\0\0", "ends within its header"),
+        (b"\x01\0\0", "truncated in its header"),
         (b"\x01\x09\0\0\0\0\0\0\0\0\0\0\0\0", "unknown entry type 9"),
-        (b"\x01\0\0\0\0\0\0\0\0\0\xff\xff\xff\xff", "ends within its context"),
+        (b"\x01\0\0\0\0\0\0\0\0\0\xff\xff\xff\xff", "truncated in its context"),
     ] {
         let error = codec::decode_entry(group, LogIndex(2), bytes).unwrap_err();
         let text = crate::error::chain(&error);

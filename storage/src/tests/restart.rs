@@ -66,9 +66,9 @@ fn a_log_that_does_not_fit_its_replica_is_refused() {
     let mut committed_beyond = progress(10);
     committed_beyond.commit = LogIndex(12);
     let cases: [(&str, Vec<WriteOp>); 4] = [
-        ("goes on with index 12", vec![append(vec![entry(12, 1, b"hole")])]),
+        ("continues with index 12", vec![append(vec![entry(12, 1, b"hole")])]),
         (
-            "goes on with index 12, term 1",
+            "continues with index 12, term 1",
             vec![append(vec![entry(11, 2, b"a"), entry(12, 1, b"term goes back")])],
         ),
         (
@@ -76,7 +76,7 @@ fn a_log_that_does_not_fit_its_replica_is_refused() {
             vec![WriteOp::Progress { group: group(), progress: committed_beyond }],
         ),
         (
-            "there is progress of a replica without a record",
+            "a replica has progress but no record",
             vec![WriteOp::Progress { group: kvcore::GroupId::from_raw(99), progress: progress(1) }],
         ),
     ];
