@@ -37,16 +37,16 @@ pub struct ChunkFile {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ChunkError {
     /// Its checksum is another one.
-    #[error("its checksum is {found}")]
+    #[error("checksum mismatch: found {found}")]
     Checksum {
         /// The checksum.
         found: ChunkId,
     },
     /// It was written by another program.
-    #[error("it is whole, but was not written by a version of kvctl that this one knows")]
+    #[error("unsupported chunk format: it was written by an unknown version of kvctl")]
     Format,
     /// The text is no name of a chunk.
-    #[error("`{0}` is no SHA-256")]
+    #[error("`{0}` is not a SHA-256 digest")]
     Name(String),
 }
 

@@ -45,7 +45,7 @@ pub struct Item {
 
 /// Bytes that are no items.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("these bytes are no records")]
+#[error("malformed records")]
 pub struct MalformedItem;
 
 /// What comes next in a stream.

@@ -77,13 +77,15 @@ pub struct Layer {
 #[derive(Debug, Error)]
 pub enum ManifestError {
     /// The bytes are others than those that were written.
-    #[error("it is damaged: its checksum is not that in its name")]
+    #[error("corrupt manifest: the checksum does not match its file name")]
     Checksum,
     /// It was written by a newer program.
-    #[error("its format {0} is newer than {FORMAT}, the newest that this version of kvctl reads")]
+    #[error(
+        "manifest format {0} is not supported: this version of kvctl reads formats up to {FORMAT}"
+    )]
     Newer(u32),
     /// It contradicts itself, or is none.
-    #[error("it is no manifest: {0}")]
+    #[error("invalid manifest: {0}")]
     Malformed(String),
 }
 
@@ -147,7 +149,7 @@ impl Manifest {
         let mut content = ContentDigest::default();
         self.ranges.iter().for_each(|range| content.merge(&range.content));
         if content != self.content {
-            return Err("the ranges have something else than the whole");
+            return Err("the digests of the ranges do not add up to the total");
         }
         if self.ranges.iter().any(|range| range.chunks.is_empty()) {
             return Err("a range has no chunk");
@@ -157,7 +159,7 @@ impl Manifest {
         };
         match self.ranges.windows(2).all(is_apart) {
             true => Ok(()),
-            false => Err("its ranges overlap"),
+            false => Err("the ranges overlap"),
         }
     }
 }

@@ -36,7 +36,7 @@ pub struct Range {
 
 /// A text that names no range.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("`{0}` is no range: up to 128 times 0 or 1")]
+#[error("invalid range `{0}`: expected up to 128 binary digits")]
 pub struct RangeError(String);
 
 const BITS_MAX: u8 = 128;

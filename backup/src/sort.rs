@@ -140,8 +140,9 @@ fn read_item(file: &mut BufReader<File>) -> io::Result<Option<Item>> {
     file.read_exact(&mut item)?;
     match Piece::take(&mut Bytes::from(item)) {
         Ok(Some(Piece::Item(item))) => Ok(Some(item)),
-        Ok(Some(Piece::End(_)) | None) | Err(_) => {
-            Err(io::Error::new(io::ErrorKind::InvalidData, "a temporary file has changed"))
-        }
+        Ok(Some(Piece::End(_)) | None) | Err(_) => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "a temporary file was modified or is corrupt",
+        )),
     }
 }

@@ -276,8 +276,8 @@ fn a_manifest_comes_back_and_one_that_was_changed_does_not() {
         let name = ChunkId::of(text.as_bytes()).to_string();
         Manifest::decode(&name[..12], text.as_bytes()).unwrap_err().to_string()
     };
-    assert!(refused(text.replace("\"format\":1", "\"format\":2")).contains("newer"));
-    assert!(refused(text.replacen("\"records\":", "\"records\":1", 2)).contains("something else"));
+    assert!(refused(text.replace("\"format\":1", "\"format\":2")).contains("format 2"));
+    assert!(refused(text.replacen("\"records\":", "\"records\":1", 2)).contains("do not add up"));
     assert!(refused("{}".to_owned()).contains("format"));
 }
 

@@ -37,7 +37,7 @@ pub enum DecodeError {
     #[error("malformed value")]
     Malformed(#[from] bincode::error::DecodeError),
     /// Bytes are left over.
-    #[error("{count} bytes follow the value")]
+    #[error("{count} trailing bytes after the value")]
     Trailing {
         /// How many bytes are left over.
         count: usize,

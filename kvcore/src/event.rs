@@ -369,13 +369,13 @@ pub struct Steps {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum Alarm {
     /// Two different ring snapshots of one epoch were seen.
-    #[error("two different ring snapshots of epoch {epoch}: the one in force is kept")]
+    #[error("two different ring snapshots of epoch {epoch}: keeping the current one")]
     ForkedEpoch {
         /// The epoch.
         epoch: placement::Epoch,
     },
     /// A view was refused.
-    #[error("a view from another node was refused: {reason}")]
+    #[error("rejected a cluster view from another node: {reason}")]
     BadView {
         /// Why.
         reason: String,
@@ -417,13 +417,13 @@ pub enum Refusal {
     #[error("the group's queue is full")]
     Overloaded,
     /// The entry was overwritten by another leader's.
-    #[error("another leader's entry took the place of this command")]
+    #[error("the command was superseded by another leader's entry")]
     Overwritten,
     /// Too few of the group's nodes have room on their disks.
-    #[error("the disks of the group have no room")]
+    #[error("the disks of the group's nodes are full")]
     DiskFull,
     /// The change or transfer does not fit the state of the group now.
-    #[error("this does not fit the state of the group now; try again")]
+    #[error("the group's current state does not allow this; try again")]
     NotNow,
     /// Flow control: too few of the group's nodes keep up with the writes.
     #[error("too few nodes keep up with the writes: {0}")]

@@ -164,22 +164,22 @@ pub struct CopyProgress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
 pub enum CopyFailure {
     /// The receiver's disk guard says that there is no room; nothing was written.
-    #[error("the receiver's disk has no room")]
+    #[error("the receiver's disk is full")]
     DiskFull,
     /// A chunk did not match its checksum, however often it was asked for.
-    #[error("chunk {chunk} arrived damaged every time")]
+    #[error("chunk {chunk} was corrupt in every attempt")]
     Damaged {
         /// The chunk, counted from 0.
         chunk: u32,
     },
     /// The source does not have the snapshot any more, or its file is damaged.
-    #[error("the source does not have the snapshot any more")]
+    #[error("the source no longer has the snapshot")]
     SourceGone,
     /// Nothing was heard of the copy for too long, although it was not waiting for its budget.
-    #[error("the other node does not answer")]
+    #[error("the other node does not respond")]
     Stalled,
     /// The log grew past what may be kept for the copy before the copy was done.
-    #[error("the log grew past the {kept_bytes} bytes that are kept for the copy")]
+    #[error("the log outgrew the {kept_bytes} bytes that are retained for the transfer")]
     FellOffTheLog {
         /// Bytes of log that were kept for it.
         kept_bytes: u64,
@@ -288,30 +288,30 @@ pub struct LedPartitions {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum Implausible {
     /// Replicas do not send this to each other.
-    #[error("replicas do not send each other messages of the kind {0:?}")]
+    #[error("unexpected message type {0:?}")]
     Kind(MessageType),
     /// The replica that it speaks for is on another node.
-    #[error("it speaks for replica {0}, which is on another node")]
+    #[error("it claims to be from replica {0}, which is on another node")]
     OtherNode(ReplicaId),
     /// A number that no replica comes to.
     #[error("its term or an index is out of range")]
     Number,
     /// Its entries are not a part of any log.
-    #[error("its entries do not follow one another")]
+    #[error("its entries are not consecutive")]
     Entries,
     /// An entry holds nothing that could be applied.
     #[error("entry {0} cannot be decoded")]
     Undecodable(u64),
     /// It confirms entries that its leader does not have.
-    #[error("it confirms entries up to {0}, which this leader does not have")]
+    #[error("it acknowledges entries up to {0}, which this leader does not have")]
     Unsent(u64),
     /// It counts on entries that this replica never had.
-    #[error("it counts on entries up to {0}, which this replica never confirmed")]
+    #[error("it assumes entries up to {0}, which this replica never acknowledged")]
     Unheard(u64),
     /// The configuration of a snapshot is none.
-    #[error("the configuration in its snapshot contradicts itself")]
+    #[error("the configuration in its snapshot is inconsistent")]
     Configuration,
     /// No replica could go on from a snapshot, or not after its next start.
-    #[error("what its snapshot carries cannot be gone on from")]
+    #[error("its snapshot contains invalid state")]
     Snapshot,
 }

@@ -102,7 +102,7 @@ impl Together {
             Some(Event::Written(_)) if only_new => Reply::flag(true),
             Some(Event::Written(_)) => Reply::OK,
             Some(Event::Refused(_)) if only_new => Reply::flag(false),
-            _ => Reply::error("the outcome makes no sense for this command"),
+            _ => Reply::error("unexpected result for this command"),
         }
     }
 }

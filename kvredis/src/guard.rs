@@ -8,7 +8,7 @@ use crate::reply::Reply;
 use crate::table::parse;
 
 const IN_TRANSACTION: &str =
-    "not executed: it was sent as part of a transaction, and MULTI is unknown";
+    "not executed: the command was sent inside a transaction, and MULTI is not supported";
 
 /// Looks at the requests of one connection, in their order.
 #[derive(Debug, Default)]

@@ -460,11 +460,11 @@ fn range(value: &Bytes, first: i64, last: i64) -> Bytes {
 }
 
 fn unread() -> Reply {
-    Reply::error("the command took effect, but what it found cannot be told")
+    Reply::error("the command was applied, but its result is not available")
 }
 
 fn nonsense() -> Effect {
-    Effect::Answer(Reply::error("the outcome makes no sense for this command"))
+    Effect::Answer(Reply::error("unexpected result for this command"))
 }
 
 #[cfg(test)]

@@ -58,7 +58,7 @@ pub fn may_publish(plan: &Plan) -> Result<(), PublishObstacle> {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RetireObstacle {
     /// The old owners still follow, for a rollback.
-    #[error("the grace has not ended")]
+    #[error("the grace period has not ended")]
     Grace,
     /// The owners have not been compared since the voters changed.
     #[error("the owners are not verified after the swap")]

@@ -74,7 +74,7 @@ impl std::fmt::Display for CopyTrouble {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::DiskFull => formatter.write_str("the target's disk is full"),
-            Self::FellOff => formatter.write_str("the copy fell off the log"),
+            Self::FellOff => formatter.write_str("the new replica fell behind the retained log"),
             Self::Other(words) => formatter.write_str(words),
         }
     }

@@ -79,19 +79,19 @@ pub enum Obstacle {
     #[error("the target {0} is down")]
     TargetDown(NodeId),
     /// A voter that stays in the group does not answer or is far behind.
-    #[error("the voter on {0}, which stays, is down or far behind")]
+    #[error("the remaining voter on {0} is down or far behind")]
     VoterDown(NodeId),
     /// The node of a replica that is to be destroyed does not answer.
-    #[error("the old owner {0} is down and still holds its copy")]
+    #[error("the old owner {0} is down and still holds its replica")]
     OldOwnerDown(NodeId),
     /// The target's disk has no room for the copy.
     #[error("the disk of the target {0} is full")]
     TargetDiskFull(NodeId),
     /// The copy was left behind by the log again and again.
-    #[error("new writes overtook the copy to {0}, {1} times")]
+    #[error("the transfer to {0} fell behind new writes {1} times")]
     CopyTooSlow(NodeId, u32),
     /// A copy cannot be made for another reason.
-    #[error("the copy to {0} fails: {1}")]
+    #[error("the transfer to {0} is failing: {1}")]
     CopyFails(NodeId, String),
     /// Digests differed after the cut-over.
     #[error("the replica on {node} differs in {range} after the cut-over")]
@@ -113,7 +113,7 @@ pub enum AbortReason {
     #[error("cancelled")]
     Cancelled,
     /// The copy differed from the replicas it was made from.
-    #[error("the copy on {node} differs in {range}")]
+    #[error("the replica on {node} differs in {range}")]
     Mismatch {
         /// Where the differing replica is.
         node: NodeId,
@@ -124,7 +124,7 @@ pub enum AbortReason {
     #[error("another move of the plan was aborted")]
     PlanAborted,
     /// A later plan took over.
-    #[error("plan {0} took over")]
+    #[error("superseded by plan {0}")]
     Superseded(PlanId),
     /// A member that was to be replaced as lost came back.
     #[error("{0} is back")]

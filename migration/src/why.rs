@@ -7,8 +7,8 @@ use crate::plan::Plan;
 use crate::stage::{AbortReason, Obstacle, Stage, Step};
 
 /// What an operator can do with a plan whose old copies are kept: opposite things.
-pub const AFTER_THE_SWAP: &str = "kvctl migrate end-grace (deletes the old copies now), or kvctl migrate rollback \
-                                  (returns to the previous ring)";
+pub const AFTER_THE_SWAP: &str = "kvctl migrate end-grace (deletes the old replicas now), \
+     or kvctl migrate rollback (returns to the previous ring)";
 
 /// An explanation for an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub fn why(
             say(reason, Some(command))
         }
         Stage::Aborted(AbortReason::Returned(node)) => {
-            say(format!("the move was given up: {} is back", name(*node)), None)
+            say(format!("the move was cancelled: {} is back", name(*node)), None)
         }
         Stage::Aborted(
             reason @ (AbortReason::Cancelled
@@ -85,7 +85,7 @@ fn blocked(reason: &Obstacle, name: impl Fn(NodeId) -> String) -> (String, Optio
         }
         Obstacle::OldOwnerDown(node) => {
             let node = name(*node);
-            let reason = format!("{node} is down and still holds an old copy");
+            let reason = format!("{node} is down and still holds an old replica");
             (reason, Some(format!("start {node}, or kvctl remove {node}")))
         }
         Obstacle::TargetDiskFull(node) => {
@@ -95,8 +95,8 @@ fn blocked(reason: &Obstacle, name: impl Fn(NodeId) -> String) -> (String, Optio
         }
         Obstacle::CopyTooSlow(node, times) => {
             let reason = format!(
-                "new writes overtook the copy to {0}, and it had to start again {times} times: {0} was away, or the \
-                 throttle or its disk is too slow",
+                "the transfer to {0} fell behind new writes and restarted {times} times: {0} was \
+                 unreachable, or the throttle or its disk is too slow",
                 name(*node),
             );
             (reason, Some("kvctl migrate throttle --bytes-per-second N".to_owned()))
@@ -104,10 +104,10 @@ fn blocked(reason: &Obstacle, name: impl Fn(NodeId) -> String) -> (String, Optio
         Obstacle::CopyFails(node, words) => {
             let node = name(*node);
             let command = format!(
-                "check disk, memory and network of {node} and of the nodes it copies from, or kvctl \
+                "check the disk, memory and network of {node} and of its source nodes, or kvctl \
                  migrate cancel"
             );
-            (format!("the copy to {node} fails: {words}"), Some(command))
+            (format!("the transfer to {node} is failing: {words}"), Some(command))
         }
         Obstacle::Mismatch { node, range } => {
             let node = name(*node);
@@ -151,10 +151,10 @@ fn running(
         Step::Copying => {
             let progress = &subject.progress;
             if progress.bytes_total == 0 && progress.last_error.is_none() {
-                return (format!("the copy to {target} is about to start"), None);
+                return (format!("the transfer to {target} is about to start"), None);
             }
             let mut reason = format!(
-                "copying to {target}: {} of {}, {}/s; the throttle lets each node take {}/s",
+                "copying to {target}: {} of {}, {}/s; the throttle allows {}/s per node",
                 readable_bytes(progress.bytes_done),
                 readable_bytes(progress.bytes_total),
                 readable_bytes(progress.bytes_per_second),
@@ -168,9 +168,10 @@ fn running(
             }
             (reason, None)
         }
-        Step::CatchingUp => {
-            (format!("{target} is catching up and is then compared with the other replicas"), None)
-        }
+        Step::CatchingUp => (
+            format!("{target} is catching up and will then be compared with the other replicas"),
+            None,
+        ),
         Step::Verified => {
             let left = plan
                 .moves
@@ -189,14 +190,14 @@ fn running(
             ("waiting until all replicas are up, caught up and compared".to_owned(), None)
         }
         Step::Serving if plan.has_grace() => {
-            let reason = "complete; the old copy is kept until the grace period ends".to_owned();
+            let reason = "complete; the old replica is kept until the grace period ends".to_owned();
             (reason, Some(AFTER_THE_SWAP.to_owned()))
         }
         Step::Serving => (
-            "complete; the old copy is deleted when all replicas are up, caught up and compared"
+            "complete; the old replica is deleted when all replicas are up, caught up and compared"
                 .to_owned(),
             None,
         ),
-        Step::Retiring => ("the old copy is being deleted".to_owned(), None),
+        Step::Retiring => ("the old replica is being deleted".to_owned(), None),
     }
 }

@@ -9,7 +9,7 @@ use crate::snapshot::Checksum;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum PlacementError {
     /// A zone or node name with an illegal length or character.
-    #[error("{what} {text:?} is not 1 to 64 characters out of A-Z a-z 0-9 . _ -")]
+    #[error("invalid {what} {text:?}: expected 1 to 64 characters from A-Z a-z 0-9 . _ -")]
     InvalidLabel {
         /// Which kind of label was read.
         what: &'static str,
@@ -23,7 +23,7 @@ pub enum PlacementError {
         text: String,
     },
     /// More partition bits than the limit.
-    #[error("{bits} partition bits are more than {}", crate::hash::PartitionBits::MAX)]
+    #[error("too many partition bits: {bits}, the limit is {}", crate::hash::PartitionBits::MAX)]
     InvalidPartitionBits {
         /// The number asked for.
         bits: u8,
@@ -36,7 +36,7 @@ pub enum PlacementError {
     },
     /// A replication factor out of range.
     #[error(
-        "replication factor {factor} is not in 1..={}",
+        "replication factor {factor} is out of range: expected 1 to {}",
         crate::topology::ReplicationFactor::MAX
     )]
     InvalidReplicationFactor {
@@ -59,19 +59,19 @@ pub enum PlacementError {
         name: NodeName,
     },
     /// More nodes than a ring can hold.
-    #[error("{count} nodes are more than {}", crate::topology::NODES_MAX)]
+    #[error("too many nodes: {count}, the limit is {}", crate::topology::NODES_MAX)]
     TooManyNodes {
         /// The number of nodes given.
         count: usize,
     },
     /// No node of the topology is in a state in which it may own data.
-    #[error("no node may own data")]
+    #[error("no node is eligible to own data")]
     NoNodes,
     /// Zero virtual nodes asked for.
     #[error("the number of vnodes per node must be at least 1")]
     NoVnodes,
     /// More tokens than a ring can hold; with random tokens their number grows with the weights.
-    #[error("{count} tokens are more than {}", crate::tokens::TOKENS_MAX)]
+    #[error("too many tokens: {count}, the limit is {}", crate::tokens::TOKENS_MAX)]
     TooManyTokens {
         /// The number of tokens asked for.
         count: u64,
@@ -101,7 +101,7 @@ pub enum SnapshotError {
         supported: u16,
     },
     /// A hash that this program does not implement.
-    #[error("the ring was made for hash {found}; this program implements {supported}")]
+    #[error("the ring uses hash {found}, but this version implements {supported}")]
     UnsupportedHash {
         /// The spec in the snapshot.
         found: String,
@@ -109,16 +109,16 @@ pub enum SnapshotError {
         supported: String,
     },
     /// The bytes end before the document does.
-    #[error("the ring snapshot is cut short")]
+    #[error("the ring snapshot is truncated")]
     Truncated,
     /// Bytes follow the document.
-    #[error("{count} bytes follow the end of the ring snapshot")]
+    #[error("{count} trailing bytes after the ring snapshot")]
     TrailingBytes {
         /// How many.
         count: usize,
     },
     /// The document does not have the checksum that it carries.
-    #[error("the ring snapshot's checksum is {stated}, its content gives {computed}")]
+    #[error("ring snapshot checksum mismatch: stored {stated}, computed {computed}")]
     ChecksumMismatch {
         /// Checksum carried by the document.
         stated: Checksum,
@@ -180,7 +180,7 @@ pub enum SnapshotError {
         offered: Epoch,
     },
     /// Two different rings claim one epoch. This must raise an alarm.
-    #[error("two rings claim epoch {epoch}: {current} is at hand, {offered} was offered")]
+    #[error("conflicting rings for epoch {epoch}: have {current}, received {offered}")]
     EpochConflict {
         /// The epoch that both claim.
         epoch: Epoch,

@@ -64,7 +64,7 @@ impl RingSnapshot {
         let previous_epoch = previous.map_or(Epoch::ZERO, RingSnapshot::epoch);
         let epoch = previous_epoch.next();
         if epoch == previous_epoch {
-            return Err(SnapshotError::Malformed { reason: "the epoch counter is used up" });
+            return Err(SnapshotError::Malformed { reason: "the epoch counter is exhausted" });
         }
         if previous.is_some_and(|ring| ring.partition_bits != parts.partition_bits) {
             return Err(SnapshotError::KeySpaceChanged);

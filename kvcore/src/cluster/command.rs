@@ -300,7 +300,8 @@ pub enum ClusterRefusal {
     },
     /// The identity was given up with its node's data.
     #[error(
-        "node {node} was removed or replaced as lost: with an empty data directory it is a new node"
+        "node {node} was removed or replaced as lost: to join as a new node, start it with \
+         another, empty data directory"
     )]
     Barred {
         /// The node.
@@ -317,16 +318,16 @@ pub enum ClusterRefusal {
         epoch: Epoch,
     },
     /// The draft changed since the plan was looked at.
-    #[error("the staged changes are no longer those of the plan: review it again")]
+    #[error("the staged changes have changed since the plan was made: review it again")]
     StaleDraft,
     /// A change names a node that another staged change names.
-    #[error("another staged change already names node {node}")]
+    #[error("node {node} already has a staged change")]
     StagedAlready {
         /// The node.
         node: NodeId,
     },
     /// More changes than one plan may have.
-    #[error("no more changes can be staged in one plan")]
+    #[error("the plan already has the maximum number of staged changes")]
     DraftFull,
     /// Another plan has not come to serve yet.
     #[error("plan {plan} is in progress: wait for it, or cancel it")]
@@ -377,7 +378,7 @@ pub enum ClusterRefusal {
         reason: String,
     },
     /// A node of this name has left the ring and is down, and old copies are still kept on it.
-    #[error("a node named {name} is down that has left the ring and still keeps old copies")]
+    #[error("a node named {name} has left the ring, but is down and still holds old replicas")]
     NameLeaving {
         /// The name.
         name: String,
@@ -391,14 +392,15 @@ pub enum ClusterRefusal {
         needed: Level,
     },
     /// A node of the directory was not asked whether it supports the next feature level.
-    #[error("node {node} has joined meanwhile: try again")]
+    #[error("node {node} joined in the meantime: try again")]
     LevelNotAsked {
         /// The node.
         node: NodeId,
     },
     /// A node is to be given up as lost that is not down.
     #[error(
-        "node {node} is up, or was until a few seconds ago, and cannot be given up as lost; if it was just stopped, try again"
+        "node {node} is up, or was until a few seconds ago, and cannot be evicted; if it was just \
+         stopped, try again"
     )]
     NotDown {
         /// The node.
@@ -433,15 +435,15 @@ pub enum ClusterRefusal {
         node: NodeId,
     },
     /// No further prefix can have a limit.
-    #[error("there are {} rate limits, as many as there can be", RateLimit::COUNT_MAX)]
+    #[error("the maximum of {} rate limits is reached: remove one first", RateLimit::COUNT_MAX)]
     TooManyRateLimits,
     /// Another token has the name.
-    #[error("there is a token named {name} already")]
+    #[error("a token named {name} already exists")]
     TokenNameTaken {
         /// The name.
         name: String,
     },
     /// No further token can be made.
-    #[error("there are {} tokens, as many as there can be: revoke one", AccessToken::COUNT_MAX)]
+    #[error("the maximum of {} tokens is reached: revoke one first", AccessToken::COUNT_MAX)]
     TooManyTokens,
 }

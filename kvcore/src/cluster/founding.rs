@@ -51,7 +51,7 @@ pub enum FoundingError {
     #[error("a cluster needs at least one node")]
     NoFounders,
     /// The ring cannot be made.
-    #[error("no ring can be made of these nodes")]
+    #[error("cannot build a ring from these nodes")]
     Placement(#[from] PlacementError),
     /// The ring cannot be published.
     #[error("the first ring cannot be published")]

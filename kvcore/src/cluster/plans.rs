@@ -121,7 +121,7 @@ fn check_alone(state: &ClusterState, changes: &[Change]) -> Result<(), ClusterRe
     match changes {
         [change] if change.lost().is_some() => Ok(()),
         _ => {
-            let reason = "a repair gives up one node, and does nothing else".to_owned();
+            let reason = "a repair must evict exactly one node".to_owned();
             Err(ClusterRefusal::IllegalRing { reason })
         }
     }
@@ -329,7 +329,7 @@ pub(super) fn publish(
     may_publish(plan)
         .map_err(|bar| ClusterRefusal::NotReady { plan: id, reason: bar.to_string() })?;
     if leads_nowhere(state, plan) {
-        let reason = "all nodes of its ring were given up".to_owned();
+        let reason = "all nodes of its ring were evicted".to_owned();
         return Err(ClusterRefusal::NotReady { plan: id, reason });
     }
     let illegal = |reason: String| ClusterRefusal::IllegalRing { reason };

@@ -15,7 +15,7 @@ use crate::level::Level;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RepairObstacle {
     /// Whatever stopped a zone ends for all of its nodes, and the others could hardly take its data.
-    #[error("all nodes of zone {0} are down, and a zone comes back as a whole")]
+    #[error("all nodes of zone {0} are down, and a zone outage is not repaired automatically")]
     ZoneDown(Zone),
 }
 

@@ -361,7 +361,7 @@ impl ClusterState {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ViewError {
     /// It belongs to another cluster.
-    #[error("the view is of cluster {theirs}, this node belongs to {ours}")]
+    #[error("the view is from cluster {theirs}, but this node belongs to {ours}")]
     OtherCluster {
         /// This node's cluster.
         ours: ClusterId,
@@ -369,7 +369,7 @@ pub enum ViewError {
         theirs: ClusterId,
     },
     /// Its ring does not follow the one in force.
-    #[error("the view's ring does not follow the ring in force")]
+    #[error("the view's ring is not a successor of the current ring")]
     Ring(#[from] SnapshotError),
     /// It breaks a rule of any state.
     #[error("the view is inconsistent: {rule}")]

@@ -54,9 +54,10 @@ impl<R> Replica<R> {
             None => "the cluster state".to_owned(),
         };
         let reason = format!(
-            "that of {whose} ends at {last}, and this node had confirmed all up to {confirmed}. The data directory is \
-             an old copy, or the disk has lost writes: start the node with an empty one, then replace the old node \
-             with `kvctl replace`"
+            "the log of {whose} ends at {last}, but this node had acknowledged entries up to \
+             {confirmed}. The data directory is an old copy, or the disk has lost writes: start \
+             the node with another, empty data directory, then replace the old node with \
+             `kvctl replace`"
         );
         Err(StoreError { what: StoreError::FORGOTTEN, reason })
     }

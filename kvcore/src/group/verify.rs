@@ -27,7 +27,7 @@ const DOUBLINGS_MAX: u32 = 16;
 const UNREADABLE: &str = "all of its data: it cannot be read";
 
 /// What is named until a new leader has compared the copies itself.
-const FOUND_BEFORE: &str = "unknown: the copies are being compared again";
+const FOUND_BEFORE: &str = "unknown: the replicas are being compared again";
 /// A scrub may take this long at first: the data is read at a limited rate.
 const SCRUB_PATIENCE: Duration = Duration::from_secs(600);
 /// Copies that differ are compared again after this long: an operator may have replaced some, or all may be old.

@@ -99,7 +99,7 @@ fn a_node_that_has_forgotten_what_it_confirmed_does_not_go_on() {
     (message.term, message.commit) = (from.term.get(), 1000);
     trio.deliver(follower, leader, PeerMessage::Raft { group: group(), message });
     let told = trio.last_turn(follower).to_string();
-    assert!(told.contains("had confirmed all up to 1000"), "{told}");
+    assert!(told.contains("had acknowledged entries up to 1000"), "{told}");
 }
 
 #[test]

@@ -207,7 +207,7 @@ pub(super) fn scan(arguments: &Arguments<'_>) -> Parsed {
         let [word, operand] = option else { return syntax() };
         match &word.to_ascii_lowercase()[..] {
             b"match" if operand.len() > PATTERN_BYTES_MAX => {
-                let text = format!("a pattern has at most {PATTERN_BYTES_MAX} bytes");
+                let text = format!("pattern is too long: the limit is {PATTERN_BYTES_MAX} bytes");
                 return Err(Reply::error(text));
             }
             b"match" => scan.pattern = Some(operand.clone()).filter(|pattern| pattern != "*"),

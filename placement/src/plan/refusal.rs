@@ -22,7 +22,7 @@ pub enum PlanRefusal {
         count: usize,
     },
     /// Two changes name one node.
-    #[error("more than one change names node {node}")]
+    #[error("node {node} appears in more than one change")]
     DuplicateChange {
         /// The node.
         node: NodeId,
@@ -68,8 +68,8 @@ pub enum PlanRefusal {
     NoNodesLeft,
     /// Partitions would have fewer copies than they have now on nodes that are not removed as dead.
     #[error(
-        "{nodes_left} nodes would remain for {replication_factor} copies, leaving fewer copies than now \
-         of {partitions}"
+        "only {nodes_left} nodes would remain for {replication_factor} replicas: {partitions} \
+         would lose a replica"
     )]
     Redundancy {
         /// Nodes that would own data.
@@ -80,9 +80,7 @@ pub enum PlanRefusal {
         partitions: AffectedPartitions,
     },
     /// Partitions would lie in fewer zones than now.
-    #[error(
-        "{zones_left} zones would remain, leaving copies in fewer zones than now of {partitions}"
-    )]
+    #[error("only {zones_left} zones would remain: {partitions} would span fewer zones than now")]
     ZoneCover {
         /// Zones that would hold data.
         zones_left: usize,

@@ -100,12 +100,13 @@ impl fmt::Display for PlanWarning {
                 "{partitions} stay unavailable until a majority of their old replicas is back"
             ),
             Self::FewerNodesThanCopies { nodes, copies } => {
-                write!(f, "{copies} copies need {copies} nodes, and there are {nodes}")
+                write!(f, "{copies} replicas need {copies} nodes, but the ring has {nodes}")
             }
             Self::NoSpareNode { nodes } => {
                 write!(
                     f,
-                    "every one of the {nodes} nodes holds a copy of everything: none can take over for another"
+                    "each of the {nodes} nodes holds a replica of every partition: no node can \
+                     take over for another"
                 )
             }
             Self::OneZone { zone } => {
@@ -114,7 +115,8 @@ impl fmt::Display for PlanWarning {
             Self::FewerZonesThanCopies { zones, copies } => {
                 write!(
                     f,
-                    "{copies} copies in {zones} zones: some zone holds more than one copy of a partition"
+                    "{copies} replicas in {zones} zones: some zone holds more than one replica of \
+                     a partition"
                 )
             }
             Self::ZoneLossStopsWrites => f.write_str("the loss of one zone stops some partitions"),
@@ -123,12 +125,13 @@ impl fmt::Display for PlanWarning {
                 let zones = if fullest.len() == 1 { "zone" } else { "zones" };
                 write!(
                     f,
-                    "nodes in {zones} {names} will hold {percent_more}% more copies than nodes in zone {emptiest}"
+                    "nodes in {zones} {names} will hold {percent_more}% more replicas than nodes \
+                     in zone {emptiest}"
                 )
             }
             Self::Overloaded { name, copies, percent_above_share, .. } => write!(
                 f,
-                "node {name} will hold {copies} copies, {percent_above_share}% more than its share"
+                "node {name} will hold {copies} replicas, {percent_above_share}% more than its share"
             ),
         }
     }

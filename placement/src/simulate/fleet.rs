@@ -26,7 +26,7 @@ pub enum SimulateError {
     #[error("there must be at least one zone")]
     NoZones,
     /// Zones without a node of their own.
-    #[error("{nodes} nodes cannot stand in {zones} zones: a zone would be empty")]
+    #[error("{nodes} nodes cannot fill {zones} zones: a zone would be empty")]
     EmptyZone {
         /// Nodes asked for.
         nodes: u32,
@@ -43,7 +43,7 @@ pub enum SimulateError {
         name: NodeName,
     },
     /// A zone that is not there.
-    #[error("no node stands in zone {zone}")]
+    #[error("zone {zone} has no nodes")]
     NoSuchZone {
         /// The zone asked for.
         zone: Zone,

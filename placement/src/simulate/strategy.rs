@@ -56,9 +56,9 @@ impl Strategy {
     /// Why it cannot give nodes shares by weight, if it cannot.
     pub const fn refuses_weights(self) -> Option<&'static str> {
         match self {
-            Self::Modulo => Some("modulo counts buckets and knows no weights"),
-            Self::Rendezvous => Some("plain rendezvous scores every node alike"),
-            Self::Jump => Some("jump counts buckets and knows no weights"),
+            Self::Modulo => Some("modulo hashing does not support weights"),
+            Self::Rendezvous => Some("plain rendezvous hashing does not support weights"),
+            Self::Jump => Some("jump hashing does not support weights"),
             Self::RingRandom | Self::RingBalanced | Self::WeightedRendezvous | Self::FixedTable => {
                 None
             }
@@ -68,7 +68,7 @@ impl Strategy {
     /// Why it cannot let a node go that is not the last of the list, if it cannot.
     pub const fn refuses_removal(self) -> Option<&'static str> {
         match self {
-            Self::Jump => Some("jump removes only the last bucket"),
+            Self::Jump => Some("jump hashing can remove only the last bucket"),
             Self::Modulo
             | Self::RingRandom
             | Self::RingBalanced

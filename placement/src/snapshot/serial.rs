@@ -39,7 +39,7 @@ impl TryFrom<RawSnapshot> for RingSnapshot {
         }
         if raw.previous_checksum.is_none() != (raw.epoch == Epoch::ZERO.next()) {
             return Err(SnapshotError::Malformed {
-                reason: "all rings but the first, and only they, name a predecessor",
+                reason: "every ring except the first must name a predecessor, and the first must not",
             });
         }
         let parts = SnapshotParts {

@@ -133,8 +133,8 @@ fn a_refusal_says_what_an_operator_needs() {
     assert_eq!(partitions.first, (0..8).map(PartitionId::new).collect::<Vec<_>>());
     assert_eq!(
         refused.to_string(),
-        "2 zones would remain, leaving copies in fewer zones than now of 32 partitions (0, 1, 2, 3, 4, \
-         5, 6, 7, ...)"
+        "only 2 zones would remain: 32 partitions (0, 1, 2, 3, 4, 5, 6, 7, ...) would span fewer \
+         zones than now"
     );
     let taken = Change::Join(named(9, 0, "n1"));
     let refused = plan(base.snapshot(), &[taken], &BALANCED).unwrap_err();

@@ -52,7 +52,7 @@ fn nodes_of_a_light_zone_carry_more_and_the_zone_is_named() {
     assert_eq!(codes, ["uneven-zones"], "the nodes are not named one by one");
     assert_eq!(
         plan.warnings[0].to_string(),
-        "nodes in zone zone-0 will hold 50% more copies than nodes in zone zone-1"
+        "nodes in zone zone-0 will hold 50% more replicas than nodes in zone zone-1"
     );
 }
 
