@@ -219,7 +219,7 @@ fn staged() -> Cluster {
     let mut cluster = cluster(&Ring::new(Arc::new(base)), 7);
     cluster.next_step =
         Some("changes are staged: `kvctl plan show`, then `kvctl plan apply`".to_owned());
-    let protection = "3 copies in 3 zones, tolerates the loss of any one zone";
+    let protection = "3 replicas in 3 zones, tolerates the loss of any one zone";
     cluster.staged = Some(Staged {
         changes: vec!["join n7 in zone z1".to_owned()],
         outcome: Outcome::Plan(Preview {
@@ -293,7 +293,10 @@ fn joining(count: u32, bits: u8, is_published: bool) -> Cluster {
             false => wait(0, "data is being copied and verified; then the new ring is published"),
             true => Wait {
                 command: Some("kvctl migrate rollback".to_owned()),
-                ..wait(0, "the new ring is in use; old copies are kept until the grace period ends")
+                ..wait(
+                    0,
+                    "the new ring is in use; old replicas are kept until the grace period ends",
+                )
             },
         },
         waits: if waiting > 0 {
@@ -318,7 +321,7 @@ fn joining(count: u32, bits: u8, is_published: bool) -> Cluster {
     }
     cluster.next_step = Some(match is_published {
         false => "plan 3 is under way: `kvctl migrate watch`".to_owned(),
-        true => "none; old copies are kept until 2026-12-21T16:30:00Z \
+        true => "none; old replicas are kept until 2026-12-21T16:30:00Z \
                  (`kvctl migrate end-grace` deletes them, \
                  `kvctl migrate rollback` returns to the previous ring)"
             .to_owned(),

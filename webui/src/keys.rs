@@ -11,7 +11,7 @@ pub fn form(cluster: &Cluster, question: &Question) -> Markup {
     let asked = question.key.as_ref();
     html! {
         form.locate method="get" action="" role="search" {
-            label for="key" { "Where does a key live?" }
+            label for="key" { "Locate a key" }
             div {
                 input #key name="key" type="text" autocomplete="off" autocapitalize="off"
                     spellcheck="false" required placeholder="user7/cart"
@@ -45,7 +45,7 @@ fn place(cluster: &Cluster, located: &Located) -> Markup {
                 }
             }
         }
-        @if leader.is_none() { p.trouble { "Nobody leads it now." } }
+        @if leader.is_none() { p.trouble { "The partition has no leader." } }
         code.command { "kvctl ring locate " (quoted(&key(located.key.as_bytes()))) }
     }
 }
@@ -65,10 +65,10 @@ pub fn hot(cluster: &Cluster, question: &Question) -> Markup {
         section.panel #hot aria-labelledby="hot-title" {
             (heading("hot-title", "Hot keys", "kvctl hot"))
             @if keys.reads.is_empty() && keys.writes.is_empty() {
-                p.facts { "No key was used in the last minute." }
+                p.facts { "No key was accessed in the last minute." }
             } @else {
-                (ranking("Read most", &keys.reads, question))
-                (ranking("Written most", &keys.writes, question))
+                (ranking("Most read", &keys.reads, question))
+                (ranking("Most written", &keys.writes, question))
             }
         }
     }

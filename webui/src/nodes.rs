@@ -53,7 +53,8 @@ fn in_zone<'a>(cluster: &'a Cluster, zone: &str) -> Vec<&'a Node> {
 
 fn summary(nodes: &[&Node]) -> String {
     let copies: u64 = nodes.iter().map(|node| u64::from(node.copies)).sum();
-    let mut text = format!("{}, {}", counted(nodes.len() as u64, "node"), counted(copies, "copy"));
+    let mut text =
+        format!("{}, {}", counted(nodes.len() as u64, "node"), counted(copies, "replica"));
     let down = nodes.iter().filter(|node| node.health == Health::Down).count();
     if down > 0 {
         text.push_str(&format!(", {down} down"));
@@ -86,7 +87,7 @@ impl Tiles<'_> {
             Health::Up => ("up", "○", &*node.state),
         };
         let holds = match (node.copies, expected) {
-            (0, 0) => "holds nothing".to_owned(),
+            (0, 0) => "no replicas".to_owned(),
             (0, _) => format!("has {arrived} of {expected}"),
             (copies, _) => {
                 format!("leads {} of {}", grouped(node.leaders.into()), grouped(copies.into()))
@@ -144,7 +145,7 @@ fn details(node: &Node) -> Markup {
             dl {
                 dt { "State" } dd { (node.state) }
                 dt { "Holds" } dd {
-                    (counted(node.copies.into(), "copy")) ", leads " (grouped(node.leaders.into()))
+                    (counted(node.copies.into(), "replica")) ", leads " (grouped(node.leaders.into()))
                 }
                 @if let Some(data) = node.data_bytes { dt { "Data" } dd { (bytes(data)) } }
                 @if let Some((free, total)) = node.disk {

@@ -134,7 +134,7 @@ fn top(facts: &Markup) -> Markup {
 fn facts(cluster: &Cluster) -> Markup {
     html! {
         "cluster " (cluster.id.get(..8).unwrap_or(&cluster.id)) ", epoch " (cluster.epoch)
-        ", as " strong { (cluster.seen_by) } " saw it at " time #seen { (cluster.seen_at) }
+        ", reported by " strong { (cluster.seen_by) } " at " time #seen { (cluster.seen_at) }
     }
 }
 
@@ -193,5 +193,5 @@ pub fn heading(id: &str, title: &str, same: &str) -> Markup {
 
 /// A command that tells the same.
 pub fn command(command: &str) -> Markup {
-    html! { code.command title="The same on the command line" { (command) } }
+    html! { code.command title="Equivalent command" { (command) } }
 }

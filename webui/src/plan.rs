@@ -17,9 +17,9 @@ pub fn staged(staged: &Staged) -> Markup {
             (heading("staged-title", "Staged changes", "kvctl plan show"))
             p.what { (listed(&staged.changes)) }
             @match &staged.outcome {
-                Outcome::Unknown => p { "What they lead to is not known at the moment." },
+                Outcome::Unknown => p { "No preview is available at the moment." },
                 Outcome::Refused(rule) => p.trouble {
-                    "Refused: " (sentence(&rule.detail)) " (" (rule.code) ")"
+                    "Rejected: " (sentence(&rule.detail)) " (" (rule.code) ")"
                 },
                 Outcome::Plan(preview) => (self::preview(preview)),
             }
@@ -30,17 +30,17 @@ pub fn staged(staged: &Staged) -> Markup {
 fn preview(preview: &Preview) -> Markup {
     let takes = match preview.takes_ms {
         Some(takes) => format!("about {}", span(takes)),
-        None => "never done, as copying is paused".to_owned(),
+        None => "no estimate because copying is paused".to_owned(),
     };
     let (before, after) = (&preview.protection_before, &preview.protection_after);
     html! {
         p {
-            (counted(preview.copies, "copy")) " to make (minimum " (grouped(preview.copies_min))
+            (counted(preview.copies, "replica")) " to transfer (minimum " (grouped(preview.copies_min))
             "), " (bytes(preview.bytes)) ", " (takes)
         }
         (loads(&preview.loads, None))
         p.facts {
-            @if before == after { (after) } @else { "Now " (before) ". Then " (after) }
+            @if before == after { (after) } @else { "Before: " (before) ". After: " (after) }
         }
         @for warning in &preview.warnings { p.trouble { (sentence(warning)) } }
     }
@@ -162,7 +162,7 @@ fn loads(loads: &[Load], plan: Option<&Plan>) -> Markup {
     let most = loads.iter().map(|load| load.before.max(load.after)).max().unwrap_or(0);
     html! {
         table.loads {
-            thead { tr { th { "Copies" } th.number { "before" } th {} th.number { "after" } } }
+            thead { tr { th { "Replicas" } th.number { "before" } th {} th.number { "after" } } }
             tbody {
                 @for load in changed.iter().take(SHOWN_MAX) {
                     tr {
@@ -211,7 +211,7 @@ fn moves(plan: &Plan) -> Markup {
     let shown: Vec<&Move> = plan.moves.iter().filter(is_shown).take(SHOWN_MAX).collect();
     html! {
         details {
-            summary { "Moves under way" }
+            summary { "Moves in progress" }
             @if shown.is_empty() { p.facts { "None at the moment." } } @else {
                 table.moves {
                     thead {

@@ -68,7 +68,7 @@ pub fn bands(cluster: &Cluster) -> Vec<Band> {
     }
     let copies = partitions.iter().map(|it| it.owners.len()).max().unwrap_or(0);
     let band = |rank: usize| Band {
-        name: format!("copy {}", rank + 1),
+        name: format!("replica {}", rank + 1),
         cells: partitions.iter().map(|it| it.owners.get(rank).copied()).collect(),
     };
     (0..copies).map(band).collect()
@@ -120,7 +120,7 @@ impl Layer {
     /// What it means, for the legend.
     fn meaning(self) -> Option<&'static str> {
         Some(match self {
-            Self::Follows => "copy",
+            Self::Follows => "replica",
             Self::Leads => "leader",
             Self::Missing => "node is down",
             Self::Notch => return None,
@@ -389,7 +389,7 @@ fn middle(cluster: &Cluster) -> Markup {
         Some(plan) => (percent(progress(plan)), ["copied".to_owned(), left(plan)]),
         None => {
             let partitions = cluster.partitions.len() as u64;
-            let copies = count(copies as u64, "copy");
+            let copies = count(copies as u64, "replica");
             (
                 grouped(partitions),
                 [count(partitions, "partition").1, format!("{} {} each", copies.0, copies.1)],
@@ -453,7 +453,7 @@ fn in_words(cluster: &Cluster, bands: &[Band]) -> String {
     let led = cluster.partitions.iter().filter(|it| it.leader.is_some()).count();
     let names: Vec<&str> = bands.iter().map(|band| band.name.as_str()).collect();
     format!(
-        "The ring of {} {}, with a band for each of {}. {} of them have a leader.",
+        "The ring of {} {}, with one band for each of {}. {} of them have a leader.",
         partitions.0,
         partitions.1,
         names.join(", "),

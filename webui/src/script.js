@@ -63,8 +63,8 @@
         document.title = request.response.title;
         say("");
       } else {
-        const why = fresh ? request.response.title : "No answer";
-        say(why + (seen ? ": this is how it was at " + seen.textContent : ""));
+        const why = fresh ? request.response.title : "No response";
+        say(why + (seen ? ": showing data from " + seen.textContent : ""));
       }
       // The browser has asked for a token and got none: once is enough.
       if (request.status !== 401) wait();

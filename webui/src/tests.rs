@@ -96,7 +96,7 @@ fn with_many_zones_each_copy_has_its_band() {
         |number| Partition { owners: vec![number, (number + 1) % 20], leader: Some(number) };
     cluster.partitions = (0..20).map(partition).collect();
     let names: Vec<_> = ring::bands(&cluster).into_iter().map(|band| band.name).collect();
-    assert_eq!(names, ["copy 1", "copy 2"]);
+    assert_eq!(names, ["replica 1", "replica 2"]);
 }
 
 #[test]

@@ -27,7 +27,7 @@ pub fn panel(traffic: &Traffic) -> Markup {
             (chart("Latency, 99th percentile", traffic, &times, latency))
             @if let Some(step) = last { (medians(step)) }
             @if !traffic.silent.is_empty() {
-                p.facts { "Without what " (traffic.silent.join(", ")) " served." }
+                p.facts { "Excludes requests served by " (traffic.silent.join(", ")) "." }
             }
         }
     }
@@ -109,7 +109,7 @@ fn medians(step: &Step) -> Markup {
         p.facts {
             "Median: reads " (half(&step.reads)) ", writes " (half(&step.writes)) ". "
             @if step.failed_per_second > 0.0 {
-                strong.trouble { (rate(step.failed_per_second)) " per second are refused or fail." }
+                strong.trouble { (rate(step.failed_per_second)) " requests per second fail or are rejected." }
             }
         }
     }
