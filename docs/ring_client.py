@@ -1,16 +1,16 @@
 #!/usr/bin/env python3
 """A ring client in another language, written from docs/ring-format.md alone.
 
-It reads a ring snapshot from a file or from a node, verifies it, and says where keys live without
-asking anybody. With --check it asks the cluster as well and compares.
+It reads a ring snapshot from a file or from a node, verifies it, and locates keys locally.
+With --check it also queries the cluster and compares the results.
 
     pip install xxhash
-    ring_client.py --golden ring-format.md                   # the vectors of the format's own page
+    ring_client.py --golden ring-format.md                   # check the documented test vectors
     ring_client.py --file ring.bin KEY...                    # from a snapshot on disk
     ring_client.py --endpoint http://127.0.0.1:7400 KEY...   # from a node
     ring_client.py --endpoint http://127.0.0.1:7400 --check 10000
 
-Exit codes: 0 all well, 1 the ring or an answer is wrong, 2 usage.
+Exit codes: 0 success, 1 invalid ring or mismatch, 2 usage error.
 """
 
 import argparse
@@ -40,7 +40,7 @@ class RingError(Exception):
 
 
 class Reader:
-    """Big-endian integers and short texts, one after the other."""
+    """Reads big-endian integers and short strings in sequence."""
 
     def __init__(self, data):
         self.data, self.at = data, 0
@@ -48,7 +48,7 @@ class Reader:
     def take(self, count):
         self.at += count
         if self.at > len(self.data):
-            raise RingError("the snapshot is cut short")
+            raise RingError("the snapshot is truncated")
         return self.data[self.at - count : self.at]
 
     def number(self, count):
@@ -80,21 +80,21 @@ class Ring:
         self.checksum = data[-16:].hex()
         computed = xxhash.xxh3_128_hexdigest(data[:-16], seed=0)
         if computed != self.checksum:
-            raise RingError(f"the checksum is {self.checksum}, the content gives {computed}")
+            raise RingError(f"checksum mismatch: stored {self.checksum}, computed {computed}")
         read = Reader(data[:-16])
         read.take(8)
         self.epoch, self.activated_at = read.number(8), read.number(8)
         self.previous = read.take(16).hex()
         spec = (read.text(), read.number(8), read.text(), read.number(4))
         if spec != HASH_SPEC:
-            raise RingError(f"the ring was made for hash {spec}; this client has {HASH_SPEC}")
+            raise RingError(f"the ring uses hash {spec}; this client implements {HASH_SPEC}")
         self.bits, self.copies = read.number(1), read.number(1)
         self.nodes = [self._node(read) for _ in range(read.number(2))]
         self.tokens = [
             Token(read.number(4), read.number(2), read.number(2), read.number(4))
             for _ in range(read.number(4))
         ]
-        need(read.at == len(read.data), "bytes follow the tokens")
+        need(read.at == len(read.data), "trailing bytes after the tokens")
         self._verify()
         self.owners = [self._walk(partition) for partition in range(1 << self.bits)]
 
@@ -107,8 +107,8 @@ class Ring:
     def _verify(self):
         need(self.epoch >= 1, "the epoch is 0")
         need(self.epoch > 1 or self.previous == "0" * 32, "epoch 1 has no predecessor")
-        need(self.bits <= 16 and 1 <= self.copies <= 7, "partition bits or copies out of range")
-        need(len(self.nodes) <= 4096 and 1 <= len(self.tokens) <= 1 << 20, "too many or too few")
+        need(self.bits <= 16 and 1 <= self.copies <= 7, "partition bits or replicas out of range")
+        need(len(self.nodes) <= 4096 and 1 <= len(self.tokens) <= 1 << 20, "bad node or token count")
         ids = [node.id.bytes for node in self.nodes]
         need(all(a < b for a, b in zip(ids, ids[1:])), "nodes out of order")
         need(len({node.name for node in self.nodes}) == len(self.nodes), "a name appears twice")
@@ -124,7 +124,7 @@ class Ring:
         need(len(held) == len(self.tokens), "a vnode index appears twice")
 
     def _walk(self, partition):
-        """The ring rule of the page, step 3 and 4."""
+        """Steps 3 and 4 of the ring rule in ring-format.md."""
         start = next((i for i, t in enumerate(self.tokens) if t.partition >= partition), 0)
         clockwise = [token.node for token in self.tokens[start:] + self.tokens[:start]]
         wanted = min(self.copies, len(set(clockwise)))
@@ -146,7 +146,7 @@ class Ring:
 
 
 class Cluster:
-    """The two calls of the HTTP API that matter here, over one connection."""
+    """The two HTTP API requests that this client needs, over one connection."""
 
     def __init__(self, endpoint):
         url = urllib.parse.urlsplit(endpoint if "//" in endpoint else f"//{endpoint}")
@@ -187,7 +187,7 @@ def sample_keys(count, seed=1):
 
 
 def check(cluster, count):
-    """Locates keys here and there; the number of answers that differ."""
+    """Locates keys locally and through the cluster, and returns the number of mismatches."""
     ring, wrong = cluster.ring(), 0
     for key in sample_keys(count):
         digest, partition, owners = ring.locate(key)
@@ -204,7 +204,7 @@ def check(cluster, count):
 
 
 def golden(path):
-    """Checks this client against the vectors at the end of the format's page."""
+    """Checks this client against the test vectors at the end of ring-format.md."""
     with open(path, encoding="utf-8") as page:
         text = page.read()
     rings = [Ring(bytes.fromhex(block)) for block in re.findall(r"```\n([0-9a-f\n]{200,})```", text)]
@@ -228,9 +228,9 @@ def golden(path):
     try:
         Ring(bytes(damaged))
     except RingError:
-        print(f"{len(rings)} rings and {len(rows) + len(hashes)} keys as on the page; a damaged ring is refused")
+        print(f"{len(rings)} rings and {len(rows) + len(hashes)} keys match the page; a corrupt ring is rejected")
         return 0
-    raise RingError("a damaged ring was taken")
+    raise RingError("a corrupt ring was accepted")
 
 
 def main():

@@ -55,7 +55,7 @@ def test_of_two_writers_with_one_version_the_second_is_told_the_new_one(client: 
     assert caught.value.version == second
     with pytest.raises(ConditionFailedError):
         client.delete("shared", if_version=first)
-    with pytest.raises(ValueError, match="exclude each other"):
+    with pytest.raises(ValueError, match="mutually exclusive"):
         client.put("shared", "3", if_version=first, if_absent=True)
 
 

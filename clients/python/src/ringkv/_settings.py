@@ -1,4 +1,4 @@
-"""Where the nodes are, and how a client shows who it is."""
+"""Endpoints and credentials of a client."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ DEFAULT_ENDPOINT = "http://127.0.0.1:7400"
 
 @dataclass(frozen=True)
 class Settings:
-    """How the nodes are reached. Secrets stay out of its text."""
+    """Connection settings. Their `repr` omits secrets."""
 
     endpoints: tuple[str, ...]
     tls: ssl.SSLContext | None = field(repr=False)
@@ -28,7 +28,7 @@ class Settings:
         ca: str | os.PathLike[str] | None,
         token: str | None,
     ) -> Settings:
-        """Reads what the files hold, and checks that it fits together."""
+        """Reads the credential files and validates the settings."""
         if credentials is not None:
             folder = Path(credentials)
             ca = folder / "ca.crt" if ca is None else ca
@@ -42,10 +42,10 @@ class Settings:
         nodes = tuple(endpoint_of(text, is_secure) for text in texts)
         schemes = {node.split(":")[0] for node in nodes}
         if len(schemes) > 1:
-            raise ValueError("either all endpoints are https://, or none is")
+            raise ValueError("endpoints must not mix http:// and https://")
         if schemes == {"http"}:
             if ca is not None or token is not None:
-                raise ValueError("a token or `ca` is for https:// endpoints only")
+                raise ValueError("`token` and `ca` apply to https:// endpoints only")
             return cls(nodes, None, None)
         return cls(nodes, tls_context(ca), token_of(token))
 
@@ -58,7 +58,7 @@ def endpoint_of(text: str, is_secure: bool) -> str:
     url = urlsplit(text)
     is_known = url.scheme in ("http", "https") and url.hostname and url.port
     if not is_known or url.path.strip("/") or url.username:
-        raise ValueError(f"{text!r} is no endpoint: write http://host:port or https://host:port")
+        raise ValueError(f"invalid endpoint {text!r}: expected http[s]://host:port")
     return f"{url.scheme}://{url.netloc}"
 
 
@@ -74,7 +74,7 @@ def token_of(text: str | None) -> str | None:
         return None
     token = text.strip()
     if not token.startswith("rk_") or not token.isascii() or not token.isprintable():
-        raise ValueError("this is no token: it begins with rk_")
+        raise ValueError("invalid token: expected rk_<id>_<secret>")
     return token
 
 

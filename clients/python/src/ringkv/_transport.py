@@ -83,7 +83,7 @@ class Transport:
                 for piece in response.iter_stream():
                     pieces.append(piece)
                     if now() > ends_at and is_incomplete(response, pieces):
-                        raise http.ReadTimeout("the answer arrives too slowly")
+                        raise http.ReadTimeout("timed out reading the response")
             finally:
                 response.close()
         except LOST as error:
@@ -178,7 +178,7 @@ class AsyncTransport:
                 async for piece in response.aiter_stream():
                     pieces.append(piece)
                     if now() > ends_at and is_incomplete(response, pieces):
-                        raise http.ReadTimeout("the answer arrives too slowly")
+                        raise http.ReadTimeout("timed out reading the response")
             finally:
                 await response.aclose()
         except LOST as error:
@@ -255,7 +255,7 @@ def failure_of(node: str, error: Exception) -> Failure:
     cause = error.args[0] if error.args and isinstance(error.args[0], Exception) else error
     reason = str(cause).rstrip(".") or "silence"
     if isinstance(cause, ssl.SSLCertVerificationError):
-        reason = f"its certificate is refused ({cause.verify_message}); `ca` names whom to trust"
+        reason = f"certificate verification failed ({cause.verify_message}); check `ca`"
     elif isinstance(cause, ssl.SSLError):
-        reason = f"no encrypted connection ({cause.reason}), perhaps it is an http:// address"
+        reason = f"TLS handshake failed ({cause.reason}); the node may need an http:// address"
     return Failure(f"{node}: {reason}", was_sent=not isinstance(error, UNSENT))

@@ -1,4 +1,4 @@
-"""The client for asyncio. Its calls take the same arguments as those of `Client`, where they are explained."""
+"""The asyncio client. Its methods take the same arguments as those of `Client`, which documents them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from .values import Event, Value
 
 
 class AsyncClient:
-    """As `Client`, for one asyncio event loop. Many calls can be under way at a time."""
+    """Like `Client`, for one asyncio event loop. Calls can run concurrently."""
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class AsyncClient:
         self._timeout = timeout
 
     async def get(self, key: Key, *, timeout: float | None = None) -> Value | None:
-        """Reads a key: its latest acknowledged value, or `None` if it is absent."""
+        """Returns a key's latest acknowledged value, or `None` if the key does not exist."""
         return value_in_answer(await self._execute(Get(key), timeout))
 
     async def put(
@@ -69,21 +69,21 @@ class AsyncClient:
     async def delete(
         self, key: Key, *, if_version: int | None = None, timeout: float | None = None
     ) -> None:
-        """Removes a key, which may be absent."""
+        """Deletes a key. Succeeds even if the key does not exist."""
         await self._execute(Delete(key, if_version=if_version), timeout)
 
     async def incr(
         self, key: Key, by: int = 1, *, ttl: Ttl | None = None, timeout: float | None = None
     ) -> int:
-        """Adds to the number under a key, and returns the new number. An absent key counts as 0."""
+        """Adds to a counter and returns its new value. A missing key counts as 0."""
         return int((await self._execute(Incr(key, by, ttl=ttl), timeout)).body)
 
     async def append(self, key: Key, value: Data, *, timeout: float | None = None) -> int:
-        """Adds to the end of a value, and returns the new version. An absent key counts as empty."""
+        """Appends to a value and returns the new version. A missing key counts as empty."""
         return (await self._execute(Append(key, value), timeout)).version
 
     async def touch(self, key: Key, ttl: Ttl | None, *, timeout: float | None = None) -> bool:
-        """Changes when a key expires, and returns whether it exists."""
+        """Changes a key's expiry, and returns whether the key exists."""
         return (await self._execute(Touch(key, ttl), timeout)).status != 404
 
     async def batch(
@@ -105,7 +105,7 @@ class AsyncClient:
         by_partition: bool = False,
         timeout: float | None = None,
     ) -> AsyncIterator[tuple[bytes, Value]]:
-        """Lists keys with their values, in the order of the keys."""
+        """Lists keys and their values in key order."""
         async for listed in self._list(Listing(prefix, after, False, by_partition), timeout):
             if listed.value is not None:
                 yield listed.key, listed.value
@@ -125,12 +125,12 @@ class AsyncClient:
     def watch(
         self, prefix: Key = "", *, values: bool = False, token: str | None = None
     ) -> AsyncWatch:
-        """Tells what happens to keys, in order for each key, also while nodes come and go."""
+        """Streams changes to keys, in order for each key, even when nodes fail or join."""
         watcher = Watcher(self._nodes, prefix, values, self._timeout, token)
         return AsyncWatch(self._transport, watcher)
 
     def lock(self, key: Key, *, ttl: float = 30.0, wait: float | None = None) -> AsyncLock:
-        """A lock that one client holds at a time, to be used in an `async with` statement."""
+        """Returns a distributed lock for use in an `async with` statement."""
         lease = Lease(self._nodes, key, owner_name(), ttl, self._timeout)
         return AsyncLock(self._transport, lease, wait)
 
@@ -171,7 +171,7 @@ class AsyncWatch:
 
     @property
     def token(self) -> str | None:
-        """Where another watch can continue, also in another process: after all events before the current one."""
+        """The resume token. Pass it to a new watch, in any process, to continue from the current event."""
         return self._watcher.token
 
     async def close(self) -> None:
@@ -198,7 +198,7 @@ class AsyncWatch:
 
 
 class AsyncLock:
-    """A lock of `AsyncClient.lock`, with the guarantees of `Lock`. While it is held, a task renews it."""
+    """A lock from `AsyncClient.lock`, with the guarantees of `Lock`. A task renews it while it is held."""
 
     def __init__(self, transport: AsyncTransport, lease: Lease, wait: float | None) -> None:
         self._transport = transport
@@ -207,13 +207,13 @@ class AsyncLock:
 
     @property
     def token(self) -> int:
-        """The fencing token: a number that is higher for each later holder."""
+        """The fencing token: a number that increases with each new holder."""
         return self._lease.version
 
     def check(self) -> None:
-        """Raises `LockLostError` if somebody else may have the lock by now. Call it before each step that matters."""
+        """Raises `LockLostError` if another client may hold the lock by now. Call it before each critical step."""
         if not self._lease.is_held:
-            raise LockLostError("the lock could not be renewed in time: stop what it protects")
+            raise LockLostError("the lock could not be renewed in time: stop the protected work")
 
     async def __aenter__(self) -> Self:
         acquiring = asyncio.create_task(self._transport.run(self._lease.acquire(self._wait)))
@@ -240,7 +240,7 @@ class AsyncLock:
             await self._renewer
         was_held = await self._transport.run(self._lease.release())
         if not was_held and error is None:
-            raise LockLostError("the lock was lost meanwhile: others may have held it")
+            raise LockLostError("the lock was lost while in use: another client may have held it")
 
     async def _renew(self) -> None:
         while self._lease.is_held:

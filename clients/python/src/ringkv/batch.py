@@ -1,4 +1,4 @@
-"""The operations of a batch, and what becomes of them."""
+"""Batch operations and their results."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Ttl: TypeAlias = float | timedelta
 
 @dataclass(frozen=True)
 class Operation:
-    """What one of a batch's operations does: one of the classes below."""
+    """The base class of batch operations."""
 
     key: Key
 
@@ -37,12 +37,12 @@ class Put(Operation):
 
 @dataclass(frozen=True)
 class Get(Operation):
-    """Reads a key. The result has the `value`, `None` if the key is absent."""
+    """Reads a key. The result has the `value`, which is `None` if the key does not exist."""
 
 
 @dataclass(frozen=True)
 class Delete(Operation):
-    """Removes a key, as `Client.delete` does."""
+    """Deletes a key, as `Client.delete` does."""
 
     _: KW_ONLY
     if_version: int | None = None
@@ -50,7 +50,7 @@ class Delete(Operation):
 
 @dataclass(frozen=True)
 class Incr(Operation):
-    """Adds to a number, as `Client.incr` does. The result has the new `number`."""
+    """Adds to a counter, as `Client.incr` does. The result has the new `number`."""
 
     by: int = 1
     _: KW_ONLY
@@ -59,14 +59,14 @@ class Incr(Operation):
 
 @dataclass(frozen=True)
 class Append(Operation):
-    """Adds to the end of a value, as `Client.append` does. The result has the `version`."""
+    """Appends to a value, as `Client.append` does. The result has the `version`."""
 
     value: Data
 
 
 @dataclass(frozen=True)
 class Touch(Operation):
-    """Changes when a key expires, as `Client.touch` does. The result has a `version` if the key exists."""
+    """Changes a key's expiry, as `Client.touch` does. The result has a `version` if the key exists."""
 
     ttl: Ttl | None
     _: KW_ONLY
@@ -75,11 +75,11 @@ class Touch(Operation):
 
 @dataclass(frozen=True)
 class Result:
-    """What came of an operation."""
+    """The result of one operation."""
 
     version: int | None = None
-    """The version that the key has now."""
+    """The key's version after the operation."""
     value: Value | None = None
-    """For `Get`: what was read."""
+    """For `Get`: the value that was read."""
     number: int | None = None
-    """For `Incr`: the new number."""
+    """For `Incr`: the new counter value."""

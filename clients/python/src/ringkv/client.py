@@ -24,25 +24,25 @@ from .values import Event, Value
 
 
 class Client:
-    """A connection to a ringkv cluster. Threads can share it.
+    """A client for a ringkv cluster. It is thread-safe.
 
     Args:
         endpoints: Addresses of one or more nodes, such as `"http://10.0.0.1:7400"`, in a list or separated by
-            commas. Any node serves any key. The client uses one of them, and the next one when that fails.
-        credentials: Folder of a secure cluster's credentials, as `kvctl --credentials` takes it. It names the
-            nodes as well.
-        ca: File with the certificate of a secure cluster's authority. Without it, `https://` endpoints need a
+            commas. Any node serves any key. The client uses one endpoint and fails over to the next.
+        credentials: A secure cluster's credentials directory, as for `kvctl --credentials`. It also lists the
+            endpoints.
+        ca: Path of a secure cluster's CA certificate. Without it, `https://` endpoints need a
             certificate that this machine trusts.
-        token: The token that the client shows, as `kvctl token create` printed it. It is sent over verified TLS only.
-        timeout: Seconds for each call, repetitions included. Every call can be given its own.
+        token: An access token from `kvctl token create`. It is sent only over verified TLS.
+        timeout: Default timeout of a call in seconds, including retries. Each call can override it.
 
     Raises:
-        ValueError: If the arguments do not fit together.
+        ValueError: If the arguments are invalid or conflict.
         OSError: If a file cannot be read.
 
-    All calls raise `RingkvError`s: `UnavailableError` if the cluster did not serve the call in time, `AccessError` if
-    the token does not allow it, `RefusedError` if it cannot be executed as it is. Writes also raise
-    `OutcomeUnknownError` if nobody could tell in time whether they took effect.
+    Any call can raise a `RingkvError`: `UnavailableError` if the cluster did not serve the request in time,
+    `AccessError` if the token does not permit it, or `RefusedError` if it was rejected as invalid. Writes can also
+    raise `OutcomeUnknownError` if their outcome is still unknown at the timeout.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class Client:
         self._timeout = timeout
 
     def get(self, key: Key, *, timeout: float | None = None) -> Value | None:
-        """Reads a key: its latest acknowledged value, or `None` if it is absent."""
+        """Returns a key's latest acknowledged value, or `None` if the key does not exist."""
         return value_in_answer(self._execute(Get(key), timeout))
 
     def put(
@@ -78,16 +78,16 @@ class Client:
 
         Args:
             key: The key.
-            value: The value, up to 1 MiB unless the nodes are set up for more.
-            ttl: Seconds, or a `timedelta`, after which the key is absent again. `"keep"` leaves the time as it was.
+            value: The value, up to 1 MiB unless the nodes are configured with a higher limit.
+            ttl: Time to live, in seconds or as a `timedelta`. `"keep"` preserves the current expiry.
                 If `None`, the value does not expire.
             if_version: Write only if the key has this version.
-            if_absent: Write only if the key is absent.
+            if_absent: Write only if the key does not exist.
             content_type: Media type to store with the value.
-            timeout: Seconds for this call.
+            timeout: Timeout of this call in seconds.
 
         Raises:
-            ConditionFailedError: If the condition does not hold. It has the current version.
+            ConditionFailedError: If the condition is not met. The exception has the current version.
         """
         operation = Put(
             key,
@@ -102,7 +102,7 @@ class Client:
     def delete(
         self, key: Key, *, if_version: int | None = None, timeout: float | None = None
     ) -> None:
-        """Removes a key, which may be absent.
+        """Deletes a key. Succeeds even if the key does not exist.
 
         Raises:
             ConditionFailedError: If the key does not have the version `if_version`.
@@ -112,26 +112,25 @@ class Client:
     def incr(
         self, key: Key, by: int = 1, *, ttl: Ttl | None = None, timeout: float | None = None
     ) -> int:
-        """Adds to the number under a key, and returns the new number. An absent key counts as 0.
+        """Adds to a counter and returns its new value. A missing key counts as 0.
 
         Args:
             key: The key.
-            by: What to add; may be negative.
-            ttl: Time to live if this call creates the key. Later calls do not change it, so that it counts what happens
-                within a period.
-            timeout: Seconds for this call.
+            by: The amount to add; may be negative.
+            ttl: Time to live, applied only if the key does not exist yet. Use it to count events in a fixed window.
+            timeout: Timeout of this call in seconds.
 
         Raises:
-            RefusedError: If the value is no number, or would leave the range of 64 bits.
+            RefusedError: If the value is not an integer, or the result would overflow 64 bits.
         """
         return int(self._execute(Incr(key, by, ttl=ttl), timeout).body)
 
     def append(self, key: Key, value: Data, *, timeout: float | None = None) -> int:
-        """Adds to the end of a value, and returns the new version. An absent key counts as empty."""
+        """Appends to a value and returns the new version. A missing key counts as empty."""
         return self._execute(Append(key, value), timeout).version
 
     def touch(self, key: Key, ttl: Ttl | None, *, timeout: float | None = None) -> bool:
-        """Changes when a key expires: after `ttl` from now, or never if that is `None`.
+        """Sets a key to expire `ttl` from now, or never if `ttl` is `None`.
 
         Returns:
             Whether the key exists.
@@ -148,14 +147,14 @@ class Client:
         """Executes up to 1000 operations in one request, and returns their results in the same order.
 
         Args:
-            operations: `Put`, `Get`, `Delete`, `Incr`, `Append` and `Touch`. Those on one key are executed in their
-                order.
-            atomic: All of them or none. The keys must share a tag: the part in braces, as in `{shop}/order/1`.
-            timeout: Seconds for the whole batch.
+            operations: `Put`, `Get`, `Delete`, `Incr`, `Append` and `Touch`. Operations on the same key are
+                executed in order.
+            atomic: Apply all or none. The keys must share a tag: the part in braces, as in `{shop}/order/1`.
+            timeout: Timeout of the whole batch in seconds.
 
         Raises:
-            BatchError: If some operations failed. It has all results.
-            ConditionFailedError: If a condition of an atomic batch does not hold. Nothing was written.
+            BatchError: If some operations failed. The exception has all results.
+            ConditionFailedError: If a condition of an atomic batch is not met. Nothing was written.
         """
         timeout = self._timeout if timeout is None else timeout
         return self._transport.run(batch(self._nodes, operations, atomic, timeout))
@@ -168,16 +167,16 @@ class Client:
         by_partition: bool = False,
         timeout: float | None = None,
     ) -> Iterator[tuple[bytes, Value]]:
-        """Lists keys with their values, in the order of the keys.
+        """Lists keys and their values in key order.
 
-        They are fetched in pages of up to 1000. What is written meanwhile may appear or not; all other keys appear
-        exactly once.
+        Keys are fetched in pages of up to 1000. Keys written during the scan may or may not appear; all other keys
+        appear exactly once.
 
         Args:
-            prefix: Only keys that begin with this.
-            after: Only keys that follow this one.
-            by_partition: List one partition after another instead. With many partitions this costs far less.
-            timeout: Seconds for each page.
+            prefix: Only keys with this prefix.
+            after: Only keys after this key.
+            by_partition: List one partition after another instead. This is much cheaper with many partitions.
+            timeout: Timeout of each page in seconds.
         """
         for listed in self._list(Listing(prefix, after, False, by_partition), timeout):
             if listed.value is not None:
@@ -196,23 +195,23 @@ class Client:
             yield listed.key
 
     def watch(self, prefix: Key = "", *, values: bool = False, token: str | None = None) -> Watch:
-        """Tells what happens to keys, in order for each key, also while nodes come and go.
+        """Streams changes to keys, in order for each key, even when nodes fail or join.
 
         Args:
-            prefix: Only keys that begin with this.
-            values: Whether a `put` has the value.
-            token: Continue where an earlier watch had this `token`, instead of now.
+            prefix: Only keys with this prefix.
+            values: Whether `put` events include the value.
+            token: The resume `token` of an earlier watch to continue from. By default the watch starts now.
         """
         watcher = Watcher(self._nodes, prefix, values, self._timeout, token)
         return Watch(self._transport, watcher)
 
     def lock(self, key: Key, *, ttl: float = 30.0, wait: float | None = None) -> Lock:
-        """A lock that one client holds at a time, to be used in a `with` statement.
+        """Returns a distributed lock for use in a `with` statement.
 
         Args:
-            key: The key that stands for the lock.
-            ttl: Seconds after which the lock is free again if its holder has died.
-            wait: Seconds to wait for another holder; for ever if `None`.
+            key: The key that stores the lock.
+            ttl: Seconds after which the lock is released if its holder dies.
+            wait: Seconds to wait for the lock; `None` waits indefinitely.
         """
         lease = Lease(self._nodes, key, owner_name(), ttl, self._timeout)
         return Lock(self._transport, lease, wait)
@@ -245,7 +244,7 @@ class Client:
 class Watch:
     """The events of `Client.watch`.
 
-    It begins with the `with` statement, or else when the first event is asked for. From then on nothing is missed.
+    The watch starts at the `with` statement, or else on the first iteration. From then on it misses no events.
     """
 
     def __init__(self, transport: Transport, watcher: Watcher) -> None:
@@ -254,11 +253,11 @@ class Watch:
 
     @property
     def token(self) -> str | None:
-        """Where another watch can continue, also in another process: after all events before the current one."""
+        """The resume token. Pass it to a new watch, in any process, to continue from the current event."""
         return self._watcher.token
 
     def close(self) -> None:
-        """Ends the watch. Other threads may call this too, while one waits for an event."""
+        """Ends the watch. Another thread may call this while the watch is waiting for an event."""
         stream = self._watcher.close()
         if stream is not None:
             stream.handle.close()
@@ -281,11 +280,11 @@ class Watch:
 
 
 class Lock:
-    """A lock of `Client.lock`. While it is held, a thread renews it.
+    """A lock from `Client.lock`. A thread renews it while it is held.
 
-    A holder that was paused for longer than `ttl` may go on working although somebody else has the lock by then. To
-    exclude that, send `token` along with whatever the lock protects, and have the receiver refuse lower ones than it
-    has seen.
+    A holder that is paused for longer than `ttl` may continue after another client has acquired the lock. To prevent
+    this, send the fencing `token` with every request to the protected resource, and have the resource reject tokens
+    lower than the highest it has seen.
     """
 
     def __init__(self, transport: Transport, lease: Lease, wait: float | None) -> None:
@@ -296,13 +295,13 @@ class Lock:
 
     @property
     def token(self) -> int:
-        """The fencing token: a number that is higher for each later holder."""
+        """The fencing token: a number that increases with each new holder."""
         return self._lease.version
 
     def check(self) -> None:
-        """Raises `LockLostError` if somebody else may have the lock by now. Call it before each step that matters."""
+        """Raises `LockLostError` if another client may hold the lock by now. Call it before each critical step."""
         if not self._lease.is_held:
-            raise LockLostError("the lock could not be renewed in time: stop what it protects")
+            raise LockLostError("the lock could not be renewed in time: stop the protected work")
 
     def __enter__(self) -> Self:
         self._transport.run(self._lease.acquire(self._wait))
@@ -321,7 +320,7 @@ class Lock:
         self._renewer.join()
         was_held = self._transport.run(self._lease.release())
         if not was_held and error is None:
-            raise LockLostError("the lock was lost meanwhile: others may have held it")
+            raise LockLostError("the lock was lost while in use: another client may have held it")
 
     def _renew(self) -> None:
         while not self._is_over.wait(self._lease.renews_in) and self._lease.is_held:

@@ -1,4 +1,4 @@
-"""What goes wrong, sorted by what a caller can do about it."""
+"""Exceptions, grouped by how a caller can handle them."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ if TYPE_CHECKING:
 
 
 class RingkvError(Exception):
-    """The base of all errors of this package."""
+    """The base class of all ringkv errors."""
 
     def __init__(self, message: str, *, code: str | None = None) -> None:
         super().__init__(message)
         self.code = code
-        """The stable name that the cluster has for the problem, such as `"no-leader"`, if it stated one."""
+        """The cluster's stable error code, such as `"no-leader"`, if it returned one."""
 
 
 class ConditionFailedError(RingkvError):
-    """`if_version` or `if_absent` did not hold, and nothing was written.
+    """The `if_version` or `if_absent` condition was not met, and nothing was written.
 
-    Read the key again, decide, and write with the version that you read.
+    Read the key again and retry with the version that you read.
     """
 
     def __init__(
@@ -30,42 +30,42 @@ class ConditionFailedError(RingkvError):
     ) -> None:
         super().__init__(message, code="precondition-failed")
         self.version = version
-        """The version that the key has; `None` if it is absent."""
+        """The key's current version; `None` if the key does not exist."""
         self.operation = operation
-        """In an atomic batch: the place of the operation, counted from 0."""
+        """In an atomic batch: the zero-based index of the failed operation."""
 
 
 class OutcomeUnknownError(RingkvError):
-    """The write may have taken effect, or may still do so shortly.
+    """The write may have been applied, or may still be applied shortly.
 
-    The client has repeated it until `timeout` was over. Read the key before you write it again.
+    The client retried until `timeout` expired. Read the key before you write it again.
     """
 
 
 class UnavailableError(RingkvError):
-    """The cluster did not serve the call in time. A write had no effect and can safely be repeated later."""
+    """The cluster did not serve the request in time. A write was not applied and is safe to retry."""
 
 
 class AccessError(RingkvError):
-    """The token is missing, wrong or expired, or does not allow the call. Nothing was written."""
+    """The token is missing, invalid or expired, or does not permit the request. Nothing was written."""
 
 
 class RefusedError(RingkvError):
-    """The call cannot be executed as it is, for example because the value is too large. Nothing was written."""
+    """The request was rejected as invalid, for example because the value is too large. Nothing was written."""
 
 
 class BatchError(RingkvError):
-    """Some operations of a batch failed; the others took effect."""
+    """Some operations of a batch failed; the others were applied."""
 
     def __init__(self, message: str, results: Sequence[Result | RingkvError]) -> None:
         super().__init__(message)
         self.results = results
-        """For each operation, in their order, its result or its error."""
+        """The result or error of each operation, in request order."""
 
 
 class LockTakenError(RingkvError):
-    """Somebody else held the lock for as long as this client was willing to wait."""
+    """Another client held the lock for the whole `wait` period."""
 
 
 class LockLostError(RingkvError):
-    """The lock expired, or was removed, while it was still in use: somebody else may have held it meanwhile."""
+    """The lock expired or was deleted while in use. Another client may have held it in the meantime."""

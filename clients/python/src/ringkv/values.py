@@ -1,4 +1,4 @@
-"""What the cluster stores and tells."""
+"""Values and watch events."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ class Value:
     data: bytes
     """The value itself."""
     version: int
-    """Grows with each write of the key. Pass it as `if_version` to write only if nobody else has written since."""
+    """Increases with each write of the key. Pass it as `if_version` for compare-and-swap."""
     content_type: str = "application/octet-stream"
     """The media type that was stored with the value."""
     expires_at: datetime | None = None
-    """When the key will be absent again, in UTC; `None` if it does not expire."""
+    """When the key expires, in UTC; `None` if it does not expire."""
 
     @property
     def text(self) -> str:
@@ -36,17 +36,17 @@ EventKind = Literal["put", "delete", "expire", "restart", "have"]
 
 @dataclass(frozen=True)
 class Event:
-    """What happened to a key, as a watch tells it."""
+    """A change to a key, reported by a watch."""
 
     kind: EventKind
     """`put`, `delete` or `expire`.
 
-    After an interruption of many minutes some changes may no longer be known. The watch then gives `restart`, which
-    has no key, and a `have` for each key that exists. Keys that you knew and that do not follow are gone.
+    After an interruption of many minutes, some changes may no longer be available. The watch then yields `restart`,
+    which has no key, followed by a `have` for each existing key. Keys that are not listed no longer exist.
     """
     key: bytes
     """The key."""
     version: int
-    """The key's version since then."""
+    """The key's version after the change."""
     value: bytes | None = None
     """With `values=True`, for `put` and `have`: the value. `None` if the key has been written again since."""

@@ -85,5 +85,5 @@ def all_results(results: Sequence[Result | RingkvError]) -> list[Result]:
         return good
     place, first = next(it for it in enumerate(results) if isinstance(it[1], RingkvError))
     failed = len(results) - len(good)
-    message = f"{failed} of {len(results)} operations failed; the first is number {place}: {first}"
+    message = f"{failed} of {len(results)} operations failed; the first at index {place}: {first}"
     raise BatchError(message, results)

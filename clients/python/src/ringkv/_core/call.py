@@ -92,7 +92,7 @@ class Attempts:
 
 def unknown(problem: Problem) -> OutcomeUnknownError:
     """The error for a write that may have taken effect."""
-    advice = "the write may have taken effect, so read the key before you write it again"
+    advice = "the write may have been applied, so read the key before you write it again"
     return OutcomeUnknownError(f"{problem.detail}: {advice}", code=problem.code)
 
 
@@ -101,14 +101,14 @@ def refusal(problem: Problem) -> RingkvError:
     place = "" if problem.operation is None else f"operation {problem.operation}: "
     detail, code = place + problem.detail.removeprefix(place), problem.code
     if code == "no-answer":
-        detail = f"no node answered in time: {detail}"
+        detail = f"no node responded in time: {detail}"
     if code == "precondition-failed":
         message = f"{detail}; read it again before you decide what to write"
         return ConditionFailedError(message, version=problem.version, operation=problem.operation)
     if code in ("unauthenticated", "forbidden"):
-        return AccessError(f"{detail}; `kvctl token ls` shows what tokens allow", code=code)
+        return AccessError(f"{detail}; `kvctl token ls` lists each token's permissions", code=code)
     if problem.outcome == "unknown" or problem.retry == "safe":
-        hint = f"; `{problem.hint}` tells more" if problem.hint else ""
+        hint = f"; see `{problem.hint}`" if problem.hint else ""
         return UnavailableError(f"{detail}; try again later{hint}", code=code)
     return RefusedError(f"{detail} ({code})", code=code)
 

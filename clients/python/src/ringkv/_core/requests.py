@@ -24,10 +24,10 @@ def parameters(operation: Operation) -> dict[str, Any]:
     version = getattr(operation, "if_version", None)
     is_for_absent = getattr(operation, "if_absent", False)
     if version is not None and is_for_absent:
-        raise ValueError("if_version and if_absent exclude each other")
+        raise ValueError("if_version and if_absent are mutually exclusive")
     content_type = getattr(operation, "content_type", None)
     if content_type is not None and not (content_type.isascii() and content_type.isprintable()):
-        raise ValueError(f"{content_type!r} is no media type")
+        raise ValueError(f"{content_type!r} is not a valid media type")
     ttl = getattr(operation, "ttl", None)
     has_ttl = ttl is not None or isinstance(operation, Touch)
     chosen = {
@@ -48,7 +48,7 @@ def ttl_text(ttl: Ttl | str | None) -> str:
         return ttl
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if seconds < 0.001:
-        raise ValueError(f"a time to live is at least 0.001 seconds, not {seconds}")
+        raise ValueError(f"ttl must be at least 0.001 seconds, not {seconds}")
     return f"{seconds:.3f}"
 
 

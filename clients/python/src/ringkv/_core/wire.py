@@ -122,14 +122,14 @@ def as_bytes(data: str | bytes) -> bytes:
         return data.encode()
     if isinstance(data, bytes | bytearray | memoryview):
         return bytes(data)
-    raise TypeError(f"keys and values are str or bytes, not {type(data).__name__}")
+    raise TypeError(f"keys and values must be str or bytes, not {type(data).__name__}")
 
 
 def as_key(key: str | bytes) -> bytes:
     """The bytes of a key of legal length."""
     encoded = as_bytes(key)
     if not 1 <= len(encoded) <= KEY_BYTES_MAX:
-        raise ValueError(f"a key has 1 to {KEY_BYTES_MAX} bytes, not {len(encoded)}")
+        raise ValueError(f"a key must be 1 to {KEY_BYTES_MAX} bytes, not {len(encoded)}")
     return encoded
 
 
