@@ -22,11 +22,11 @@ DIR ?= ringkv-dev
 
 all: build
 
-## make run: a three-zone cluster on this machine, with a short demonstration; ctrl-c ends it.
+## make run: start a local three-zone cluster and run a short demo; Ctrl-C stops it.
 run: setup programs
 	@scripts/run "$(CARGO_TARGET_DIR)/release" "$(DIR)"
 
-## make test: everything that CI runs.
+## make test: run everything that CI runs.
 test: setup fmt-check mutants-check clippy deny alerts unit processes clients
 
 setup:
@@ -67,23 +67,23 @@ processes: build
 	KVNODE_PREVIOUS="$$(scripts/previous)" MOTO_SERVER="$$(scripts/moto)" \
 	  $(CARGO) test $(PROFILE) $(STORIES) --test it -- --test-threads 3
 
-## make clients: the clients in other languages, against local clusters.
+## make clients: test the clients in other languages against local clusters.
 clients: setup programs
 	@scripts/clients "$(CARGO_TARGET_DIR)/release"
 
-## make alerts: the alerts for Prometheus and their unit tests.
+## make alerts: check the Prometheus alerts and run their unit tests.
 alerts:
 	@scripts/alerts
 
-## make docs: the documentation as a site, in the folder site.
+## make docs: build the documentation site in site/.
 docs: setup
 	@scripts/book site
 
-## make dist: what is released, in the folder dist: an archive, and on Debian a package.
+## make dist: build the release in dist/: an archive and, on Debian, a package.
 dist: setup programs
 	@scripts/dist "$(CARGO_TARGET_DIR)/release" dist
 
-## make audit: known vulnerabilities of the crates that the project depends on; needs their database.
+## make audit: check the dependencies for known vulnerabilities; needs the advisory database.
 audit: setup
 	@scripts/deny advisories
 
@@ -92,28 +92,28 @@ long-runs: setup
 	$(CARGO) build $(PROFILE) --workspace --bins --features kvnode/faults --locked
 	$(MAKE) programs
 
-## make cuts: networks that are cut and slow, between processes and between containers; needs root.
+## make cuts: test network partitions and delays between processes and between containers; needs root.
 cuts: long-runs
 	scripts/cuts "$(CARGO_TARGET_DIR)/release" --rounds 2
 
-## make soak: six hours under all kinds of faults, with a line about every five minutes; SOAK=--help tells more.
+## make soak: run for six hours under mixed faults, reporting about every five minutes; SOAK=--help lists the options.
 soak: long-runs
 	scripts/own-network "$(CARGO_TARGET_DIR)/release/soak" --seed "$${RINGKV_SEED:-$$RANDOM}" $(SOAK)
 
-## make model: every state of a small cluster with two plans and two crashes.
+## make model: model-check every state of a small cluster with two plans and two crashes.
 model: setup
 	$(CARGO) build $(PROFILE) --workspace --example model --locked
 	"$(CARGO_TARGET_DIR)/release/examples/model"
 
-## make mutants: shows that the tests notice each of a list of deliberate faults.
+## make mutants: check that the tests catch each of a list of deliberate bugs.
 mutants: setup
 	scripts/mutants
 
-## make schemathesis: requests that are made up from /openapi.json, and answers held against it.
+## make schemathesis: generate requests from /openapi.json and validate the responses against it.
 schemathesis: setup programs
 	@scripts/schemathesis "$(CARGO_TARGET_DIR)/release"
 
-## make chaos: the long runs under faults, about an hour; RINGKV_SEED=N repeats a plan.
+## make chaos: run the long fault-injection tests, about an hour; RINGKV_SEED=N repeats a fault schedule.
 chaos: long-runs cuts
 	"$(CARGO_TARGET_DIR)/release/linearizability" --seed "$${RINGKV_SEED:-$$RANDOM}" --operations 20000
 	"$(CARGO_TARGET_DIR)/release/linearizability" --seed "$${RINGKV_SEED:-$$RANDOM}" --operations 20000 --plans
@@ -122,13 +122,13 @@ chaos: long-runs cuts
 	"$(CARGO_TARGET_DIR)/release/counter"
 	"$(CARGO_TARGET_DIR)/release/matrix"
 
-## make bench: a page with charts, bench.html, of ringkv beside etcd and Redis. It takes half an hour;
-## BENCH=--quick takes minutes, and BENCH=--help names the parts. BENCH=large measures more data than memory.
+## make bench: compare ringkv with etcd and Redis, and write charts to bench.html. It takes half an hour;
+## BENCH=--quick takes minutes, and BENCH=--help lists the parts. BENCH=large uses more data than fits in memory.
 bench: setup
 	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --bin bench --locked
 	@"$(CARGO_TARGET_DIR)/release/bench" $(BENCH)
 
-## make capacity: three nodes with 10 GiB of data and 1 GiB of memory each, while a node joins and another is killed.
+## make capacity: run three nodes with 10 GiB of data and 1 GiB of memory each, through a join and a node crash.
 ## It needs root for memory cgroups, and 50 GiB free in TMPDIR (default: /var/tmp); CAPACITY=--help lists the options.
 capacity: setup
 	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --bin capacity --locked

@@ -1,4 +1,4 @@
-# The cluster of docker-compose.yml with encrypted connections and tokens, for use from this host:
+# The cluster of docker-compose.yml with TLS and tokens, for use from this host:
 #
 #   kvctl credentials init --dir creds --node n1=127.0.0.1:7400 --node n2=127.0.0.1:7410 --node n3=127.0.0.1:7420
 #   chmod -R g+rX creds/n1 creds/n2 creds/n3
@@ -6,7 +6,7 @@
 #   kvctl --credentials creds init
 #   kvctl --credentials creds status
 #
-# The nodes do not run as you: they read their keys as members of your group. Keep creds/ca.key and creds/admin.token.
+# The nodes run as another user and read their keys through your group. Keep creds/ca.key and creds/admin.token safe.
 version: "3.8"
 
 x-secure: &secure

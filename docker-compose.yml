@@ -1,6 +1,6 @@
-# A three-zone cluster of containers. `--insecure` says openly that there are no tokens and no TLS: everybody who reaches
-# the ports may do everything; docker-compose.secure.yml has both. RINGKV_N1_PORT and its siblings change the ports on the
-# host, RINGKV_IMAGE the image.
+# A three-zone cluster in containers. `--insecure` disables tokens and TLS, so anyone who can reach the ports has full
+# access; docker-compose.secure.yml enables both. Set RINGKV_N1_PORT, RINGKV_N2_PORT and RINGKV_N3_PORT to change the
+# host ports, and RINGKV_IMAGE to change the image.
 version: "3.8"
 
 x-node: &node
@@ -12,7 +12,7 @@ x-node: &node
   environment:
     # The nodes divide the host's memory and CPUs. Set this to 1 if you give each container its own limits.
     KVNODE_NODES_PER_MACHINE: ${RINGKV_NODES_PER_MACHINE:-3}
-  # A node gives its partitions to others first, which takes up to ten seconds.
+  # A stopping node first hands over its leaderships, which takes up to ten seconds.
   stop_grace_period: 20s
 
 services:
@@ -47,7 +47,7 @@ services:
     volumes: ["n3:/data"]
     ports: ["127.0.0.1:${RINGKV_N3_PORT:-7420}:7400"]
 
-  # Founds the cluster once all nodes run, and ends. A cluster that exists stays as it is.
+  # Bootstraps the cluster once all nodes are running, then exits. An existing cluster is left unchanged.
   init:
     image: ${RINGKV_IMAGE:-ringkv:latest}
     entrypoint: ["kvctl", "--endpoints", "http://n1:7400,http://n2:7400,http://n3:7400", "--timeout", "60s"]

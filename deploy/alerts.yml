@@ -1,15 +1,15 @@
-# Alerts for Prometheus. docs/runbooks.md has an entry for each, docs/monitoring.md says how to install them.
+# Prometheus alerts. docs/runbooks.md has a runbook for each, and docs/monitoring.md explains how to install them.
 #
-# `critical` pages somebody at any hour: clients are affected, or soon will be, and it does not pass by itself.
-# `warning` is for working hours.
+# `critical` pages someone at any hour: clients are affected or soon will be, and the problem will not clear by itself.
+# `warning` can wait for working hours.
 #
-# Clusters are told apart by the labels `cluster` (if your scrape configuration sets it) and `job`, whose name has to
-# contain "ringkv". Replace ringkv.example by the place where you keep docs/runbooks.md.
+# Clusters are identified by the labels `cluster` (if your scrape configuration sets it) and `job`, which must contain
+# "ringkv". Replace ringkv.example with the location of your copy of docs/runbooks.md.
 groups:
   - name: ringkv-availability
     rules:
-      # Metrics of a cluster that is gone are gone as well, and no other alert would fire.
-      # Two minutes: a restart of Prometheus, or of all nodes, takes less.
+      # When the whole cluster is down, its metrics disappear and no other alert fires. Two minutes covers a restart of
+      # Prometheus or of all nodes.
       - alert: RingkvDown
         expr: >-
           max by (cluster, job) (up{job=~".*ringkv.*"}) == 0
@@ -17,12 +17,12 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: No node of ringkv answers Prometheus.
+          summary: Prometheus cannot scrape any ringkv node.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvdown
 
-      # A node or zone that is cut off thinks that everything is unavailable: nodes that reach most others are believed, if
-      # there are any. And two have to say so, unless one is all there is.
-      # One minute: an election takes less than two seconds, a restart of a node less than twenty.
+      # An isolated node or zone reports everything as unavailable, so prefer nodes that reach a majority, if there are
+      # any. Two nodes must agree, unless there is only one. One minute covers an election (under 2 s) and a node
+      # restart (under 20 s).
       - alert: RingkvPartitionsUnavailable
         expr: >-
           (
@@ -39,11 +39,11 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value }} partitions serve neither reads nor writes."
+          summary: "{{ $value }} partitions are unavailable for reads and writes."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvpartitionsunavailable
 
-      # Errors that clients did not cause. Five minutes: a failover or a burst of load passes sooner. Less than one error in
-      # ten seconds wakes nobody up.
+      # Counts only errors that clients did not cause. Five minutes covers a failover or a load spike. Fewer than one
+      # error in ten seconds does not page.
       - alert: RingkvRequestsFail
         expr: >-
           sum by (cluster, job) (
@@ -59,11 +59,10 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests for keys fail."
+          summary: "{{ $value | humanizePercentage }} of key requests are failing."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvrequestsfail
 
-      # Ten minutes: copies, compactions and bursts of load pass. Of less than one request a second, one in a hundred says
-      # nothing.
+      # Ten minutes covers transfers, compactions and load spikes. Below one request per second, p99 is not meaningful.
       - alert: RingkvRequestsSlow
         expr: >-
           histogram_quantile(0.99, sum by (cluster, job, le) (
@@ -75,22 +74,22 @@ groups:
         for: 10m
         labels: { severity: critical }
         annotations:
-          summary: "One request in a hundred takes longer than {{ $value | humanizeDuration }}."
+          summary: "The p99 request latency is {{ $value | humanizeDuration }}."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvrequestsslow
 
-      # Data is served, but no node is replaced that fails. Ten minutes: that is how long a failed node is waited for anyway.
+      # Data is still served, but failed nodes are not replaced. Ten minutes matches the delay before automatic repair.
       - alert: RingkvMembershipUnavailable
         expr: max by (cluster, job) (ringkv_membership_available) == 0
         for: 10m
         labels: { severity: critical }
         annotations:
-          summary: The cluster cannot be changed, and replaces no node that fails.
+          summary: The membership service is unavailable, so the cluster cannot change or replace failed nodes.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvmembershipunavailable
 
   - name: ringkv-redundancy
     rules:
-      # As most nodes see it: one that is cut off misses all others. Five minutes: a restart is no failure. The cluster
-      # replaces the node five minutes later.
+      # Uses the majority's view, because an isolated node reports all others as down. Five minutes covers a restart.
+      # Automatic repair starts five minutes later.
       - alert: RingkvNodeDown
         expr: >-
           avg by (cluster, job, node, zone) (ringkv_node_up) < 0.5
@@ -101,18 +100,18 @@ groups:
           summary: "{{ $labels.node }} in zone {{ $labels.zone }} is down."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvnodedown
 
-      # It stands ten minutes after a node has failed, where the cluster cannot help itself. Another minute, since nodes that
-      # come back end it.
+      # The alarm is raised ten minutes after a node fails, if automatic repair is impossible. Wait one more minute,
+      # because a returning node clears it.
       - alert: RingkvNotRepaired
         expr: max by (cluster, job) (ringkv_alarms_active{code="not-repaired"}) > 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: A node is gone, and its copies cannot be restored on the others.
+          summary: A node is down, and its replicas cannot be rebuilt on other nodes.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvnotrepaired
 
-      # An hour: repair begins after ten minutes, and has to copy what the node held. Here too, nodes that reach most others
-      # are believed.
+      # One hour, because repair starts after ten minutes and must transfer the node's data. Prefers nodes that reach a
+      # majority.
       - alert: RingkvUnderReplicated
         expr: >-
           (
@@ -125,18 +124,18 @@ groups:
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} partitions have had too few copies for an hour."
+          summary: "{{ $value }} partitions have been under-replicated for an hour."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvunderreplicated
 
-      # At once: copies that differ do not become equal by themselves, and every read may be of the wrong one.
+      # Fires immediately: diverged replicas do not converge by themselves, and any read may return wrong data.
       - alert: RingkvCopiesDiffer
         expr: max by (cluster, job) (ringkv_alarms_active{code="replicas-differ"}) > 0
         labels: { severity: critical }
         annotations:
-          summary: Copies of a partition differ, so one of them has wrong data.
+          summary: Replicas of a partition differ, so at least one has wrong data.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvcopiesdiffer
 
-      # Five minutes: nodes that are restored from snapshots may disagree until all of them have started.
+      # Five minutes, because nodes restored from snapshots may disagree until all of them have started.
       - alert: RingkvHistoryDiffers
         expr: max by (cluster, job, instance) (ringkv_alarms_active{code="history-differs"}) > 0
         for: 5m
@@ -145,7 +144,7 @@ groups:
           summary: "{{ $labels.instance }} has replicas with writes that the cluster lacks, and does not serve them."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvhistorydiffers
 
-      # Immediately: these alarms report events, and end after an hour.
+      # Fires immediately: these alarms report events and clear after an hour.
       - alert: RingkvDuplicateNode
         expr: >-
           max by (cluster, job, code) (
@@ -156,37 +155,37 @@ groups:
           summary: "A node has started from a copied or outdated data directory ({{ $labels.code }})."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvduplicatenode
 
-      # An hour: the node copies the data anew from another one, which ends the alarm.
+      # One hour gives the node time to rebuild the data from another replica, which clears the alarm.
       - alert: RingkvUnreadableData
         expr: max by (cluster, job, instance) (ringkv_alarms_active{code="unreadable-data"}) > 0
         for: 1h
         labels: { severity: warning }
         annotations:
-          summary: "The disk of {{ $labels.instance }} has damaged data, which could not be replaced for an hour."
+          summary: "The disk of {{ $labels.instance }} has had unrepaired corrupt data for an hour."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvunreadabledata
 
-      # Fifteen minutes: a node that restarts blocks moves for less.
+      # Fifteen minutes covers moves that are blocked by a node restart.
       - alert: RingkvPlanBlocked
         expr: max by (cluster, job) (ringkv_plan_moves{stage="blocked"}) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} moves of a plan make no progress."
+          summary: "{{ $value }} moves of a plan are blocked."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvplanblocked
 
-      # Ten minutes: nodes adopt a ring within seconds, and may be restarting meanwhile.
+      # Nodes adopt a ring within seconds. Ten minutes covers a node that is restarting.
       - alert: RingkvEpochNotAdopted
         expr: max by (cluster, job) (ringkv_ring_epoch) - min by (cluster, job) (ringkv_ring_epoch) > 0
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: Some nodes do not use the newest ring.
+          summary: Some nodes are not using the latest ring.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvepochnotadopted
 
   - name: ringkv-nodes
     rules:
-      # Five minutes: files that compactions are done with go sooner. The disks of all nodes fill alike, and once a majority is
-      # full, writes fail.
+      # Five minutes covers temporary compaction files. All disks fill at a similar rate, and writes fail once a
+      # majority is full.
       - alert: RingkvDiskFull
         expr: max by (cluster, job, instance) (ringkv_alarms_active{code="disk-full"}) > 0
         for: 5m
@@ -195,8 +194,8 @@ groups:
           summary: "The disk of {{ $labels.instance }} is full."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvdiskfull
 
-      # Less than a tenth is free, or it will be used up within a day if it goes on as in the last six hours. An hour: copies
-      # that are on their way to other nodes come and go.
+      # Less than 10% is free, or the disk will fill within a day at the rate of the last six hours. One hour covers the
+      # temporary files of transfers.
       - alert: RingkvDiskFillsUp
         expr: >-
           ringkv_disk_available_bytes < 0.1 * ringkv_disk_size_bytes
@@ -208,17 +207,17 @@ groups:
           summary: "The disk of {{ $labels.instance }} is nearly full, or will be within a day."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvdiskfillsup
 
-      # From 0.4 s on, a node gives its partitions to others. Ten minutes: a burst of writes passes.
+      # At 0.4 s, a node hands its leaderships to other nodes. Ten minutes covers a burst of writes.
       - alert: RingkvDiskSlow
         expr: >-
           histogram_quantile(0.99, sum by (cluster, job, instance, le) (rate(ringkv_disk_sync_seconds_bucket[5m]))) > 0.4
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "The disk of {{ $labels.instance }} takes up to {{ $value | humanizeDuration }} for a sync."
+          summary: "The disk of {{ $labels.instance }} takes up to {{ $value | humanizeDuration }} to sync."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvdiskslow
 
-      # Writes slow from 0.6 on. The pressure drops whenever a compaction ends, so the highest of five minutes counts.
+      # Writes are throttled from 0.6. The pressure drops after each compaction, so use the five-minute maximum.
       - alert: RingkvWritesThrottled
         expr: max_over_time(ringkv_write_pressure_ratio[5m]) >= 0.6
         for: 10m
@@ -227,15 +226,15 @@ groups:
           summary: "{{ $labels.instance }} cannot keep up with writes (limit: {{ $labels.limit }})."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvwritesthrottled
 
-      # More often than anybody restarts a node on purpose; no further wait, since an hour is looked at.
+      # More restarts than planned work would cause. No extra delay, because the query already spans an hour.
       - alert: RingkvNodeRestarts
         expr: changes(process_start_time_seconds[1h]) > 3 and on (cluster, job, instance) ringkv_build_info
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has been started {{ $value }} times within an hour."
+          summary: "{{ $labels.instance }} has restarted {{ $value }} times in the last hour."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvnoderestarts
 
-      # Other nodes know of more than Prometheus does. Fifteen minutes: new nodes have to be found first.
+      # The cluster has more live nodes than Prometheus scrapes. Fifteen minutes allows for the discovery of new nodes.
       - alert: RingkvNodeNotScraped
         expr: >-
           max by (cluster, job) (sum by (cluster, job, instance) (ringkv_node_up))
@@ -243,10 +242,11 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: Prometheus gets no metrics from some of the nodes that are up.
+          summary: Prometheus is not scraping some nodes that are up.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvnodenotscraped
 
-      # Connections between nodes end with the certificates. It does not matter to the hour: no wait.
+      # Nodes cannot connect to each other once their certificates expire. The threshold is in days, so no delay is
+      # needed.
       - alert: RingkvCertificateExpires
         expr: ringkv_certificate_expiry_timestamp_seconds - time() < 7 * 86400
         labels: { severity: critical }
@@ -258,7 +258,7 @@ groups:
         labels: { severity: warning }
         annotations: *certificate
 
-      # The node goes on with what it had. Fifteen minutes: whoever has just changed a file sees it in the log.
+      # The node keeps its previous configuration. Fifteen minutes gives whoever changed the file time to see the log.
       - alert: RingkvNodeMisconfigured
         expr: >-
           max by (cluster, job, instance, code) (
@@ -267,23 +267,23 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} does not use its new settings or credentials ({{ $labels.code }})."
+          summary: "{{ $labels.instance }} has not applied its new settings or credentials ({{ $labels.code }})."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvnodemisconfigured
 
-      # A day: a cluster that is being secured takes connections of both kinds for a while.
+      # One day, because a cluster accepts both plaintext and TLS while it is being secured.
       - alert: RingkvTlsOptional
         expr: max by (cluster, job) (ringkv_alarms_active{code="tls-optional"}) > 0
         for: 1d
         labels: { severity: warning }
         annotations:
-          summary: Everybody can still read and change everything, without credentials.
+          summary: The cluster still allows full access without credentials.
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvtlsoptional
 
-      # Five minutes: what a node sends while it starts may be outdated. The others ignore it.
+      # Five minutes, because a starting node may send an outdated state. The other nodes ignore it.
       - alert: RingkvFaultyMember
         expr: max by (cluster, job, instance, code) (ringkv_alarms_active{code=~"forked-epoch|bad-view"}) > 0
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} gets a wrong state of the cluster from another node ({{ $labels.code }})."
+          summary: "{{ $labels.instance }} receives an invalid cluster state from another node ({{ $labels.code }})."
           runbook_url: https://ringkv.example/docs/runbooks.md#ringkvfaultymember

@@ -34,7 +34,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: ringkv, cluster: a }
             exp_annotations: &down
-              summary: No node of ringkv answers Prometheus.
+              summary: Prometheus cannot scrape any ringkv node.
               runbook_url: https://ringkv.example/docs/runbooks.md#ringkvdown
   - name: nothing is scraped at all
     interval: 1m
@@ -85,14 +85,14 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: all }
             exp_annotations:
-              summary: 16 partitions serve neither reads nor writes.
+              summary: 16 partitions are unavailable for reads and writes.
               runbook_url: https://ringkv.example/docs/runbooks.md#ringkvpartitionsunavailable
       - alertname: RingkvUnderReplicated
         eval_time: 65m
         exp_alerts:
           - exp_labels: { severity: warning, job: zone }
             exp_annotations:
-              summary: 8 partitions have had too few copies for an hour.
+              summary: 8 partitions have been under-replicated for an hour.
               runbook_url: https://ringkv.example/docs/runbooks.md#ringkvunderreplicated
 
   - name: errors count by their share, and not those of clients, probes or a single request
@@ -112,11 +112,11 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: redis }
             exp_annotations:
-              summary: 100% of the requests for keys fail.
+              summary: 100% of key requests are failing.
               runbook_url: https://ringkv.example/docs/runbooks.md#ringkvrequestsfail
           - exp_labels: { severity: critical, job: bad }
             exp_annotations:
-              summary: 1.961% of the requests for keys fail.
+              summary: 1.961% of key requests are failing.
               runbook_url: https://ringkv.example/docs/runbooks.md#ringkvrequestsfail
 
   - name: one slow request in fifty is too many
@@ -133,7 +133,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, job: ringkv }
             exp_annotations:
-              summary: One request in a hundred takes longer than 3s.
+              summary: The p99 request latency is 3s.
               runbook_url: https://ringkv.example/docs/runbooks.md#ringkvrequestsslow
 
   - name: a dead node is told by name, also by the last that lives; one that is cut off accuses nobody
@@ -237,7 +237,7 @@ tests:
       - { series: 'ringkv_build_info{job="ringkv", instance="n1", version="0.1.0"}', values: '1x60' }
       - { series: 'ringkv_node_up{job="ringkv", instance="n1", node="n1", zone="z1"}', values: '1x60' }
       - { series: 'ringkv_node_up{job="ringkv", instance="n1", node="n2", zone="z2"}', values: '1x60' }
-      # Twenty days, and five.
+      # Expiry in twenty days, and in five.
       - { series: 'ringkv_certificate_expiry_timestamp_seconds{job="ringkv", instance="n1"}', values: '1728000x60' }
       - { series: 'ringkv_certificate_expiry_timestamp_seconds{job="ringkv", instance="n2"}', values: '432000x60' }
     promql_expr_test:

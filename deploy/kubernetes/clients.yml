@@ -1,4 +1,4 @@
-# Where clients find the nodes that are ready.
+# The service for clients, which routes to ready nodes.
 apiVersion: v1
 kind: Service
 metadata:
@@ -9,7 +9,7 @@ spec:
   ports:
     - { name: client, port: 7400, targetPort: client }
 ---
-# One node at a time may be taken away, of all zones together: each partition has three copies, and needs two.
+# Allows one disruption at a time across all zones: each partition has three replicas and needs two.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

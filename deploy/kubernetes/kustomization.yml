@@ -1,4 +1,4 @@
-# Three nodes in three zones. README.md says what comes first.
+# Three nodes in three zones. See README.md for the prerequisites.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: ringkv

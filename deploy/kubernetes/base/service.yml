@@ -1,4 +1,4 @@
-# Gives the nodes of one zone their names, also before they are ready: they need each other to become so.
+# DNS names for the nodes of one zone. Includes unready pods, because nodes need each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:

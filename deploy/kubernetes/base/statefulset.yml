@@ -6,14 +6,14 @@ metadata:
 spec:
   serviceName: ringkv
   replicas: 1
-  # Pods are not ready before the cluster was created, so none may wait for another.
+  # Pods are not ready until the cluster is bootstrapped, so they must start in parallel.
   podManagementPolicy: Parallel
-  # The nodes of all zones would be restarted at the same time: README.md says how to do it one by one.
+  # A rolling update would restart nodes in all zones at once. README.md explains how to restart them one at a time.
   updateStrategy: { type: OnDelete }
   selector: {}
   template:
     spec:
-      # A node gives its partitions to others first, which takes up to ten seconds.
+      # A stopping node first hands over its leaderships, which takes up to ten seconds.
       terminationGracePeriodSeconds: 20
       securityContext:
         runAsNonRoot: true
@@ -51,7 +51,7 @@ spec:
           ports:
             - { name: client, containerPort: 7400 }
             - { name: peer, containerPort: 7401 }
-          # A node that starts reads its log, and waits while its disk is full. Restarting it would not help.
+          # A starting node replays its log, and waits while its disk is full. Restarting it would not help.
           startupProbe:
             httpGet: { path: /livez, port: client, scheme: HTTPS }
             periodSeconds: 5

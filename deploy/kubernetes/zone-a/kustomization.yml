@@ -11,8 +11,8 @@ patches:
     patch: |-
       - op: add
         path: /spec/template/spec/nodeSelector
-        value: { topology.kubernetes.io/zone: zone-a }  # as your provider calls it
-      # One folder for each node: add the next one before you raise `replicas`.
+        value: { topology.kubernetes.io/zone: zone-a }  # use your provider's zone name
+      # One directory per node: add the next one before you raise `replicas`.
       - op: add
         path: /spec/template/spec/volumes
         value:
