@@ -17,8 +17,8 @@ async fn wait_ok(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<String
     .await
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_recovery_on_a_replaced_node_deletes_nothing_of_its_successor() -> anyhow::Result<()> {
+/// n4 has replaced n3, and is fenced by a recovery on n3. Returns the index of n4.
+async fn recovered_on_a_replaced_node() -> anyhow::Result<(Cluster, usize)> {
     let mut cluster = start(3, 4).await?;
     fill(&cluster, "old").await?;
     cluster.node(2).kill()?;
@@ -30,9 +30,27 @@ async fn a_recovery_on_a_replaced_node_deletes_nothing_of_its_successor() -> any
     cluster.node(2).start()?;
     recover_on(&cluster, 2).await?;
 
+    cluster.node(successor).start()?;
+    check_fenced(cluster.node(successor), EXIT_FENCED, "4 replicas (partitions 0, 1, 2, 3)")
+        .await?;
+    Ok((cluster, successor))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_discard_accepts_the_recovery_of_the_membership_and_of_the_partitions()
+-> anyhow::Result<()> {
+    let (cluster, successor) = recovered_on_a_replaced_node().await?;
+    let successor = cluster.node(successor);
+    ensure!(offline(&["unfence", "--discard", "--yes"], &[successor])?.status.success());
+    successor.start()?;
+    wait_values(&[successor], "old").await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovery_on_a_replaced_node_deletes_nothing_of_its_successor() -> anyhow::Result<()> {
+    let (cluster, successor) = recovered_on_a_replaced_node().await?;
     let successor_node = cluster.node(successor);
-    successor_node.start()?;
-    check_fenced(successor_node, EXIT_FENCED, "4 replicas (partitions 0, 1, 2, 3)").await?;
     wait_alarm(&cluster, 2, "data-left-out", "n4 at").await?;
     let saved = restored(&backup(std::slice::from_ref(&successor_node.data_dir), &[])?).await?;
     ensure!(count(&saved, "new").await? == KEYS);

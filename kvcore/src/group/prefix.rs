@@ -184,6 +184,21 @@ impl<R> Replica<R> {
         }
     }
 
+    /// An operator has chosen another copy of a node. That copy is behind, and has not lost what the last one
+    /// acknowledged.
+    pub fn forget_acknowledged(&mut self, node: NodeId) {
+        let members = self.configuration().members.iter();
+        let replicas: Vec<u64> =
+            members.filter(|it| it.node == node).map(|it| it.replica.get()).collect();
+        let next = self.raw.raft.raft_log.last_index() + 1;
+        for replica in replicas {
+            if let Some(progress) = self.raw.raft.mut_prs().get_mut(replica) {
+                progress.become_probe();
+                (progress.matched, progress.next_idx) = (0, next);
+            }
+        }
+    }
+
     fn set_aside(&mut self, turn: &mut Turn<'_, R>) {
         let term = self.raw.raft.term;
         self.raw.raft.become_follower(term, INVALID_ID);

@@ -54,8 +54,13 @@ impl<R> Core<R> {
             }
         }
         // The data of a barred node is never touched.
-        let left_out = added.iter().filter(|_| !next.is_barred(self.node)).find_map(|recovery| {
-            let partitions = self.left_out_by(recovery, next);
+        let added = || added.iter().filter(|_| !next.is_barred(self.node));
+        // One `kvctl recover` can be two recoveries that leave out the same replicas.
+        let accepted = added().filter(|it| self.provenance.decisions.accepts(it.id()));
+        let given_up: Vec<_> = accepted.flat_map(|it| self.left_out_by(it, next)).collect();
+        let left_out = added().find_map(|recovery| {
+            let mut partitions = self.left_out_by(recovery, next);
+            partitions.retain(|partition| !given_up.contains(partition));
             (!partitions.is_empty())
                 .then(|| Fence::LeftOut { recovery: recovery.name(), partitions })
         });
@@ -79,9 +84,6 @@ impl<R> Core<R> {
 
     /// The partitions of the replicas here that may have writes which a recovery lacks.
     fn left_out_by(&self, recovery: &Recovery, next: &ClusterState) -> Vec<PartitionId> {
-        if self.provenance.decisions.accepts(recovery.id()) {
-            return Vec::new();
-        }
         // This needs no record of what the recovery knew, so it holds at any feature level.
         let is_stranger = recovery.group0.is_some()
             && !next.nodes.contains_key(&self.node)
@@ -117,10 +119,11 @@ impl<R> Core<R> {
     }
 
     pub(super) fn peer_admitted(&mut self, node: NodeId, incarnation: Incarnation) {
-        if self.provenance.admitted.insert(node, incarnation).is_none() {
-            return;
-        }
+        let Some(before) = self.provenance.admitted.insert(node, incarnation) else { return };
         for replica in self.replicas.iter_mut() {
+            if incarnation.declared_ms > before.declared_ms {
+                replica.forget_acknowledged(node);
+            }
             let was_led = replica.leader().is_some();
             replica.peer_replaced(node);
             if was_led && replica.leader().is_none() {
