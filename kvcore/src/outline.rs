@@ -67,11 +67,7 @@ impl Outline {
     #[must_use]
     pub fn contradicts(&self, leader: &Self) -> bool {
         // The leader's last tenure has no end: its outline may be older than entries that it has sent since.
-        let differs_at = |index: LogIndex| {
-            self.at(index)
-                .zip(leader.at(index))
-                .is_some_and(|(ours, theirs)| ours.differs_from(theirs))
-        };
+        let differs_at = |index| differ_at(&self.tenures, &leader.tenures, index);
         let repeats_term = |ours: &Tenure| {
             leader
                 .tenures
@@ -86,10 +82,13 @@ impl Outline {
             || (has_later_entries && differs_at(leader.commit.min(self.last)))
             || self.tenures.iter().any(repeats_term)
     }
+}
 
-    fn at(&self, index: LogIndex) -> Option<&Tenure> {
-        self.tenures.iter().rfind(|tenure| tenure.first <= index)
-    }
+/// Whether two logs with these tenures are known to have different entries at an index that both have reached.
+#[must_use]
+pub fn differ_at(one: &[Tenure], other: &[Tenure], index: LogIndex) -> bool {
+    let at = |tenures: &[Tenure]| tenures.iter().rfind(|tenure| tenure.first <= index).copied();
+    at(one).zip(at(other)).is_some_and(|(one, other)| one.differs_from(&other))
 }
 
 #[cfg(test)]

@@ -78,7 +78,7 @@ impl Failure {
                 offline::Error::Write(..) => 1,
                 offline::Error::Change(..) => 16,
                 offline::Error::Nothing | offline::Error::Missing(_) => 19,
-                offline::Error::Histories => 20,
+                offline::Error::Histories | offline::Error::Undecided(_) => 20,
             },
         }
     }
@@ -299,8 +299,8 @@ fn log_sizing(config: &Config, machine: &Machine) {
         block_cache_bytes = %config.block_cache_bytes,
         memtable_bytes = %config.memtable_bytes,
         wal_bytes_max = %config.wal_bytes_max,
-        bodies_bytes_max = %config.bodies_bytes_max,
-        answers_bytes_max = %config.answers_bytes_max,
+        request_buffer_bytes = %config.bodies_bytes_max,
+        response_buffer_bytes = %config.answers_bytes_max,
         background_jobs = config.background_jobs,
         open_files_max = config.open_files_max,
         "resource limits configured"

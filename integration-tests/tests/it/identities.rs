@@ -11,6 +11,7 @@ use integration_tests::wait::{hold, wait_for};
 use integration_tests::wire::{Exchange, Request, Wire};
 
 use crate::histories::{KEYS, count, fill, recover_on, start};
+use crate::offline_backup::{backup, restored};
 
 pub const EXIT_FENCED: i32 = 21;
 const EXIT_OLD_COPY: i32 = 74;
@@ -135,10 +136,10 @@ async fn of_two_copies_of_a_stopped_node_the_first_is_the_node_until_an_operator
     wait_alarm(&cluster, 0, "duplicate-node", &cluster.node(2).peer_address()).await?;
     ensure!(count(&cluster, "v").await? == KEYS);
 
-    // The leaders must forget what the clone has acknowledged, or n3 would be told that it has lost writes.
-    [0, 1, clone].iter().try_for_each(|it| cluster.node(*it).kill())?;
+    // The leaders stay, and must forget what the clone has acknowledged.
+    cluster.node(clone).kill()?;
     unfence(cluster.node(2))?;
-    (0..3).try_for_each(|it| cluster.node(it).start())?;
+    cluster.restart(2).await?;
     wait_check(&cluster, READY_DEADLINE).await?;
     // It has n3 among its seeds, and must not stop it.
     cluster.node(clone).start()?;
@@ -226,8 +227,8 @@ async fn a_node_from_a_later_snapshot_serves_nothing_of_the_lost_writes() -> any
     ensure!(checked.status.code() == Some(1), "{checked:?}");
 
     cluster.node(2).kill()?;
-    let saved = crate::offline_backup::backup(&[cluster.node(2).data_dir.clone()], &[])?;
-    let restored = crate::offline_backup::restored(&saved).await?;
+    let saved = backup(&[cluster.node(2).data_dir.clone()], &[])?;
+    let restored = restored(&saved).await?;
     ensure!(count(&restored, "lost").await? == KEYS);
     cluster.node(2).start()?;
     wait_alarm(&cluster, 0, "history-differs", "kvctl scrub --repair n3").await?;
@@ -236,6 +237,48 @@ async fn a_node_from_a_later_snapshot_serves_nothing_of_the_lost_writes() -> any
     cluster.node(0).kill()?;
     wait_values(&[cluster.node(2)], "new").await?;
     cluster.finish().and(restored.finish())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_offline_backup_takes_one_history_of_a_restored_cluster() -> anyhow::Result<()> {
+    let cluster = restored_seconds_apart().await?;
+    cluster.nodes().iter().try_for_each(|node| node.kill())?;
+    let directories: Vec<_> = cluster.nodes().iter().map(|node| node.data_dir.clone()).collect();
+    let (_, mixed) = backup(&directories, &[])?;
+    ensure!(mixed.status.code() == Some(20), "{mixed:?}");
+    let (_, alone) = backup(&directories[2..], &[])?;
+    let said = String::from_utf8_lossy(&alone.stderr);
+    ensure!(said.contains("partitions 0, 1, 2, 3 were set aside"), "{said}");
+    for (node, value) in [(0, "new"), (2, "lost")] {
+        let chosen = ["--history-of".as_ref(), directories[node].as_os_str()];
+        let restored = restored(&backup(&directories, &chosen)?).await?;
+        ensure!(count(&restored, value).await? == KEYS, "{value}");
+        restored.finish()?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_common_ancestor_chooses_no_history_for_an_offline_backup() -> anyhow::Result<()> {
+    let (cluster, copies) = (start(1, 4).await?, tempfile::tempdir()?);
+    let (node, copy) = (cluster.node(0), |name: &str| copies.path().join(name));
+    fill(&cluster, "old").await?;
+    node.snapshot(&copy("ancestor"))?;
+    node.snapshot(&copy("spare"))?;
+    fill(&cluster, "lost").await?;
+    node.kill()?;
+    std::fs::rename(&node.data_dir, copy("lost"))?;
+    std::fs::rename(copy("spare"), &node.data_dir)?;
+    cluster.restart(0).await?;
+    fill(&cluster, "new").await?;
+    node.kill()?;
+
+    let all = [copy("ancestor"), copy("lost"), node.data_dir.clone()];
+    let (_, undecided) = backup(&all, &["--history-of".as_ref(), all[0].as_os_str()])?;
+    ensure!(undecided.status.code() == Some(20), "{undecided:?}");
+    let restored = restored(&backup(&all, &["--history-of".as_ref(), all[1].as_os_str()])?).await?;
+    ensure!(count(&restored, "lost").await? == KEYS);
+    restored.finish()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

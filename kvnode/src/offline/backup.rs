@@ -58,6 +58,18 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
         return Err(Error::Missing(missing));
     }
 
+    let is_set_aside = |choice: &Option<Choice<'_>>| {
+        choice.as_ref().is_some_and(|it| it.replay.record.is_set_aside)
+    };
+    let set_aside: Vec<u32> =
+        choices.iter().filter(|(_, it)| is_set_aside(it)).map(|(it, _)| it.get()).collect();
+    if !set_aside.is_empty() {
+        warn(&format!(
+            "the replicas of {} were set aside and lack the cluster's later writes; any other partitions have them",
+            list(&set_aside)
+        ));
+    }
+
     let mut writer = Writer::create(&args.to).map_err(not_written)?;
     for (partition, choice) in choices {
         let Some(Choice { replay, may_be_old, is_readable }) = choice else { continue };

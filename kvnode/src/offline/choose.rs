@@ -2,11 +2,12 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::Path;
+use std::{fmt, fs, ptr};
 
 use kvapi::moment::utc;
 use kvcore::cluster::{Recovery, history_of, is_part_of};
+use kvcore::outline::differ_at;
 use placement::PartitionId;
 use storage::{StoppedCluster, StoppedStore};
 
@@ -26,6 +27,20 @@ struct Member<'a> {
     store: &'a StoppedStore,
     cluster: &'a StoppedCluster,
     recoveries: &'a [Recovery],
+}
+
+/// Two directories whose replicas of a partition have different writes.
+struct Conflict<'a> {
+    one: &'a StoppedStore,
+    other: &'a StoppedStore,
+    partition: PartitionId,
+}
+
+impl fmt::Display for Conflict<'_> {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (one, other) = (self.one.path.display(), self.other.path.display());
+        write!(formatter, "{one} and {other} have different writes in partition {}", self.partition)
+    }
 }
 
 /// The replica that a partition is taken from.
@@ -91,18 +106,53 @@ impl<'a> History<'a> {
             }
             is_related
         });
-        Ok(Self { cluster: chosen.cluster, recoveries: chosen.recoveries, members })
+        let mut history = Self { cluster: chosen.cluster, recoveries: chosen.recoveries, members };
+        if named.is_some() {
+            let conflicts = history.conflicts();
+            history.members.retain(|member| {
+                let is_between = |it: &&Conflict<'_>| {
+                    ptr::eq(it.one, chosen.store) && ptr::eq(it.other, member.store)
+                };
+                let conflict = conflicts.iter().find(is_between);
+                conflict.inspect(|it| warn(&format!("{it}, so the latter is left out"))).is_none()
+            });
+        }
+        // The named directory may be behind both histories, or have no replica of the partition.
+        match (history.conflicts().first(), named) {
+            (None, _) => Ok(history),
+            (Some(conflict), None) => {
+                warn(&conflict.to_string());
+                Err(Error::Histories)
+            }
+            (Some(conflict), Some(_)) => Err(Error::Undecided(conflict.to_string())),
+        }
+    }
+
+    /// The pairs of directories with different writes, in both orders, once for each partition.
+    fn conflicts(&self) -> Vec<Conflict<'a>> {
+        let mut found = Vec::new();
+        for partition in self.cluster.bits.partitions() {
+            for one in self.holders(partition) {
+                let others = self.holders(partition).filter(|other| differ(one, other, partition));
+                found.extend(others.map(|other| Conflict { one, other, partition }));
+            }
+        }
+        found
+    }
+
+    /// The directories with a replica of a partition that no recovery of this history has replaced.
+    fn holders(&self, partition: PartitionId) -> impl Iterator<Item = &'a StoppedStore> {
+        self.members.iter().filter_map(move |member| {
+            let (record, _) = member.store.replicas.get(&partition)?;
+            is_part_of(self.recoveries, member.recoveries, partition, record.replica)
+                .then_some(member.store)
+        })
     }
 
     /// The most advanced replica that can be read completely, or else the most advanced one.
     pub fn replica_of(&self, partition: PartitionId) -> Option<Choice<'a>> {
-        let replay = |member: &Member<'a>| {
-            let (record, _) = member.store.replicas.get(&partition)?;
-            is_part_of(self.recoveries, member.recoveries, partition, record.replica)
-                .then_some(())?;
-            Replay::of(member.store, partition).filter(|it| it.remnant().rank().is_some())
-        };
-        let mut replays: Vec<_> = self.members.iter().filter_map(replay).collect();
+        let replays = self.holders(partition).filter_map(|store| Replay::of(store, partition));
+        let mut replays: Vec<_> = replays.filter(|it| it.remnant().rank().is_some()).collect();
         replays.sort_by_key(|replay| Reverse((replay.remnant().rank(), replay.is_intact)));
         // A replica with a damaged log may claim entries whose writes it has lost. An intact majority does not need it.
         if replays.iter().find(|it| it.is_intact).is_some_and(|it| has_majority(it, replays.iter()))
@@ -131,6 +181,17 @@ impl<'a> History<'a> {
         let replay = unreadable.into_iter().next()?;
         Some(Choice { replay, may_be_old: true, is_readable: false })
     }
+}
+
+/// Whether the replicas in two directories have applied different writes, as after a restore from disk snapshots.
+fn differ(one: &StoppedStore, other: &StoppedStore, partition: PartitionId) -> bool {
+    let replicas = one.replicas.get(&partition).zip(other.replicas.get(&partition));
+    replicas.is_some_and(|((one, one_progress), (other, other_progress))| {
+        let applied = one_progress.applied.index.min(other_progress.applied.index);
+        applied.get() > 0
+            && (one.is_set_aside != other.is_set_aside
+                || differ_at(&one.tenures, &other.tenures, applied))
+    })
 }
 
 /// Whether a majority of voters have all that they acknowledged. The most advanced log then has every committed write.

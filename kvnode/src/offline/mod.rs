@@ -33,6 +33,10 @@ pub(crate) enum Error {
     Missing(String),
     #[error("the directories have different histories: choose one with --history-of DATA_DIR")]
     Histories,
+    #[error(
+        "{0}, and --history-of does not decide between them: pass only the directories of one history"
+    )]
+    Undecided(String),
 }
 
 /// Runs the command that `arguments` start with; `None` if they start with none.

@@ -52,7 +52,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
     }
     if let [one, other, ..] = Vec::from_iter(clusters)[..] {
         return Err(Error::Usage(format!(
-            "the directories belong to different clusters, {one} and {other}. To finish an interrupted run, pass the new ID as --id"
+            "the directories belong to different clusters, {one} and {other}. If they are copies of one cluster, run the command on one directory at a time, with the same --id"
         )));
     }
     say(&format!("cluster      {id}"));
