@@ -42,18 +42,18 @@ REFUSALS = [
     ("/v1/admin/plan/apply", "^stale-plan:"),
     ("/v1/admin/recovery", "^stale-plan:"),
     ("/v1/admin/contents", "^not-leader:"),
-    ("/v1/admin/scrub/repair", "no copy is known"),
+    ("/v1/admin/scrub/repair", "no divergent replica is known"),
     # Tokens have a checksum.
-    ("GET /v1/watch", "`from` is no token"),
+    ("GET /v1/watch", "invalid resume token"),
     # Limits count bytes, after decoding; a schema counts characters.
-    ("/v1/", r"^key-too-long:|(has more than|has at most|a key has 1 to) \d+ bytes"),
+    ("/v1/", r"^key-too-long:|(exceeds the limit of|has at most|must be at most|a key must be 1 to|the atomic batch is) \d+ bytes"),
     # A pattern does not bound a number in text, and the words for `ttl` depend on `op`.
-    ("/v1/", "`ttl` is a time as"),
-    ("/v1/ring", r'wait: "\d{16,}\w+" is no time'),
+    ("/v1/", "`ttl` must be a timestamp"),
+    ("/v1/ring", r'wait: invalid duration "\d{16,}\w+"'),
     # Ranges with gaps, which the description gives in words.
-    ("/v1/admin/settings", "is 0, or from|is 3 or 5"),
+    ("/v1/admin/settings", "must be 0, or between|must be 3 or 5"),
     ("/v1/admin/init", "`partitions`: "),
-    ("/v1/admin/tokens", "`scopes` must allow something"),
+    ("/v1/admin/tokens", "`scopes` must grant at least one permission"),
 ]
 
 

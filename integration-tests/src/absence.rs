@@ -155,7 +155,7 @@ async fn come_back(cluster: &Cluster, options: AbsenceOptions) -> anyhow::Result
     let caught_up = started.elapsed();
     if options.midway == Midway::ItsSourceIsKilled {
         // However slow the machine is: a source that died is not one that is waited for.
-        ensure!(!node.log().contains("no chunk came"), "the copy waited for a dead source");
+        ensure!(!node.log().contains("no chunk received"), "the copy waited for a dead source");
         cluster.restart(leader).await?;
     }
     cluster.wait_node_ready(AWAY).await?;

@@ -158,7 +158,7 @@ pub async fn wait_check(cluster: &Cluster, deadline: Duration) -> anyhow::Result
     wait_for("kvctl check to pass", deadline, async || {
         let output = kvctl(cluster, &["check"]).await.map_err(|error| format!("{error:#}"))?;
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        match output.status.success() && text.contains("none under way") {
+        match output.status.success() && text.contains("none in progress") {
             true => Ok(()),
             false => Err(text),
         }

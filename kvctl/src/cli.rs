@@ -43,11 +43,11 @@ pub enum Command {
     Ring(ring::Args),
     /// Run health checks; exit with code 1 if any check fails.
     Check,
-    /// Stage adding spare nodes to the ring.
+    /// Add spare nodes to the ring, as a staged change.
     Join(join::Args),
-    /// Stage removing live nodes from the ring.
+    /// Remove live nodes from the ring, as a staged change.
     Drain(drain::Args),
-    /// Stage evicting a dead node; its replicas are rebuilt on other nodes.
+    /// Evict a dead node, as a staged change; its replicas are rebuilt on other nodes.
     Remove(remove::Args),
     /// Stage replacing a node with a new node.
     Replace(replace::Args),
@@ -249,8 +249,8 @@ mod tests {
     #[test]
     fn whoever_names_no_command_gets_the_help() {
         let bare: [(&[&str], &str); 4] = [
-            (&["kvctl"], "Stage adding spare nodes"),
-            (&["kvctl", "--endpoints", "a:1"], "Stage adding spare nodes"),
+            (&["kvctl"], "Add spare nodes"),
+            (&["kvctl", "--endpoints", "a:1"], "Add spare nodes"),
             (&["kvctl", "plan"], "Discard the staged changes"),
             (&["kvctl", "plan", "--timeout", "1s"], "Discard the staged changes"),
         ];
@@ -277,5 +277,7 @@ mod tests {
             let line = one_line(&error);
             assert!(!line.contains('\n') && line.len() > 20, "{arguments:?}: {line}");
         }
+        let typo = one_line(&Cli::try_parse_from(["kvctl", "stauts"]).unwrap_err());
+        assert!(typo.starts_with("unrecognized subcommand 'stauts'; "), "{typo}");
     }
 }

@@ -157,12 +157,12 @@ impl Reporter {
         let name = &self.parts.local.registration().name;
         let set_aside = groups(|it| it.is_set_aside).map(|groups| format!(
             "replicas with writes that the cluster does not have are set aside ({groups}). To keep those writes, stop \
-             {name} and run `kvnode backup` on its data directory. Then run `kvctl scrub --repair {name}`"
+             {name} and run `kvnode backup --partial` on its data directory. Then run `kvctl scrub --repair {name}`"
         ));
         let disputed = groups(|it| it.is_disputed).map(|groups| {
             format!(
                 "replicas conflict with a leader, and no majority is available to resolve the \
-                 conflict ({groups}): start all nodes"
+                 conflict ({groups}): start all nodes, and repair replicas that are set aside"
             )
         });
         let differing =

@@ -20,7 +20,7 @@ use crate::service::Service;
 use crate::view::View;
 
 /// Stands for the range in which a replica differs that was set aside.
-const SET_ASIDE: &str = "another history (set aside)";
+const SET_ASIDE: &str = "the last row has another history";
 
 /// When all copies were last compared, and how they differ.
 ///
@@ -159,7 +159,9 @@ fn copies_to_replace(
     }
     if wanted.is_empty() {
         let names = all_of(wrong.iter().map(|node| name_of(view, *node)));
-        return malformed(format!("no divergent replica is known on {names}"));
+        return malformed(format!(
+            "no divergent replica is known on {names}. If a node has just started, try again in a few seconds"
+        ));
     }
     Ok(wanted)
 }

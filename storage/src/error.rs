@@ -204,8 +204,8 @@ pub enum OpenError {
     /// It does not open, and is not mended: what was promised from it may be gone.
     #[error(
         "data directory {path} is damaged and cannot be repaired in place, because it may have \
-         lost acknowledged writes or votes: start the node with another, empty data directory (it \
-         gets a new identity) and replace the old node with `kvctl replace`"
+         lost acknowledged writes or votes. Keep it, start the node with another, empty data \
+         directory (it gets a new identity) and replace the old node with `kvctl replace`"
     )]
     Damaged {
         /// The directory.

@@ -116,7 +116,7 @@ fn cluster(ring: &Ring, count: u32) -> Cluster {
         id: "3f0a9c1e-5f0c-4b52-9a53-2b6a6a8f3d10".to_owned(),
         epoch: 4,
         available: format!("all {} partitions", partitions.len()),
-        at_risk: "nothing: any one node or any one zone can fail".to_owned(),
+        at_risk: "nothing, even if any one node or zone fails".to_owned(),
         nodes,
         partitions,
         traffic: traffic(),
@@ -143,7 +143,8 @@ fn one() -> Cluster {
     let mut cluster = idle(1, 8);
     cluster.condition = Condition::Degraded;
     cluster.at_risk = "up to 256 partitions if n1 fails".to_owned();
-    cluster.next_step = Some("start more nodes, then `kvctl join`: 3 copies are wanted".to_owned());
+    cluster.next_step =
+        Some("start more nodes, then `kvctl join`: the replication factor is 3".to_owned());
     cluster.hot_keys = HotKeys::default();
     cluster.traffic.steps = vec![None; 90];
     cluster
@@ -168,7 +169,7 @@ fn dead(mut cluster: Cluster, names: &[&str]) -> Cluster {
     cluster.at_risk =
         "up to 66 partitions if n2, n3, n5 or n6 fails; 128 if zone z2 or z3".to_owned();
     cluster.next_step = Some(format!(
-        "restart {name}; if its disk is lost, start it with an empty one, then \
+        "restart {name}; if its disk is lost, start it with another, empty data directory, then \
          `kvctl replace {name} --now`"
     ));
     cluster
@@ -181,7 +182,7 @@ fn stopped() -> Cluster {
     cluster.available =
         format!("{stopped} of 256 partitions have no leader: n4 (z1) and n5 (z2) are down");
     cluster.at_risk =
-        format!("the data of {stopped} partitions: another failure may destroy its last copy");
+        format!("the data of {stopped} partitions: another failure may destroy the last replica");
     cluster.next_step =
         Some("restart n4 and n5; if their disks are lost, `kvctl recover`".to_owned());
     cluster.alarms = vec![Alarm {
@@ -290,7 +291,9 @@ fn joining(count: u32, bits: u8, is_published: bool) -> Cluster {
         bytes_per_second: 64 << 20,
         left_ms: (!is_published).then_some(94_000),
         waits_for: match is_published {
-            false => wait(0, "data is being copied and verified; then the new ring is published"),
+            false => {
+                wait(0, "data is being transferred and verified; then the new ring is published")
+            }
             true => Wait {
                 command: Some("kvctl migrate rollback".to_owned()),
                 ..wait(
@@ -320,7 +323,7 @@ fn joining(count: u32, bits: u8, is_published: bool) -> Cluster {
         node.state = "copying".to_owned();
     }
     cluster.next_step = Some(match is_published {
-        false => "plan 3 is under way: `kvctl migrate watch`".to_owned(),
+        false => "plan 3 is in progress: `kvctl migrate watch`".to_owned(),
         true => "none; old replicas are kept until 2026-12-21T16:30:00Z \
                  (`kvctl migrate end-grace` deletes them, \
                  `kvctl migrate rollback` returns to the previous ring)"

@@ -225,7 +225,7 @@ async fn what_is_cut_short_is_no_backup_and_damage_is_found_and_mended() -> anyh
         let told = kvctl(&cluster, &["backup", command, &folder.path]).await?;
         let text = words(&told);
         ensure!(told.status.code() == Some(code), "{command}: {text}");
-        ensure!(text.contains("there is no backup") && text.contains("unfinished"), "{text}");
+        ensure!(text.contains("no backups found") && text.contains("unfinished"), "{text}");
     }
     let prune = ["backup", "prune", &folder.path, "--keep-last", "1", "--yes"];
     let refused = kvctl(&cluster, &prune).await?;
@@ -292,7 +292,7 @@ async fn a_partition_without_a_leader_ends_a_backup_unless_what_is_left_will_do(
     kvctl_ok(&cluster, &["scrub"]).await?;
     cluster.node(0).kill()?;
     cluster.node(1).kill()?;
-    let create = ["backup", "create", &folder.path, "--patience", "3s"];
+    let create = ["backup", "create", &folder.path, "--read-timeout", "3s"];
     let told = kvctl(&cluster, &create).await?;
     ensure!(
         told.status.code() == Some(7) && words(&told).contains("partition"),
@@ -300,7 +300,7 @@ async fn a_partition_without_a_leader_ends_a_backup_unless_what_is_left_will_do(
         words(&told)
     );
     let listed = kvctl(&cluster, &["backup", "ls", &folder.path]).await?;
-    ensure!(words(&listed).contains("there is no backup"), "{}", words(&listed));
+    ensure!(words(&listed).contains("no backups found"), "{}", words(&listed));
     let told = document(&cluster, &[&create[..], &["--stale"]].concat()).await?;
     ensure!(told["records"] == 1000, "{told}");
     let stale = told["stale_partitions"].as_array().map_or(0, Vec::len);

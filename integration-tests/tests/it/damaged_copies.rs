@@ -130,7 +130,7 @@ async fn a_source_that_damages_every_chunk_holds_the_plan_up_and_the_record_says
 
     let why = kvctl_ok(&cluster, &["migrate", "why", &subject.partition.to_string()]).await?;
     println!("{why}");
-    for said in ["n4", "arrived damaged every time", "kvctl migrate cancel"] {
+    for said in ["n4", "corrupt", "kvctl migrate cancel"] {
         ensure!(why.contains(said), "{said:?} is missing: {why}");
     }
     let record = kvctl_ok(&cluster, &["migrate", "show", "-o", "json"]).await?;
@@ -139,7 +139,7 @@ async fn a_source_that_damages_every_chunk_holds_the_plan_up_and_the_record_says
     let same = |it: &&Value| it["partition"].as_u64() == Some(subject.partition.get().into());
     let it = moves.iter().find(same).context("the move is not on record")?;
     let last = it["last_error"].as_str().unwrap_or_default();
-    ensure!(last.contains("arrived damaged") && it["failures"].as_u64() >= Some(3), "{it}");
+    ensure!(last.contains("was corrupt") && it["failures"].as_u64() >= Some(3), "{it}");
     check_unpublished(&cluster).await?;
 
     kvctl_ok(&cluster, &["migrate", "cancel", "--yes"]).await?;
@@ -240,7 +240,7 @@ async fn a_table_file_that_rots_on_the_target_is_copied_anew_before_the_cut_over
     wait_plan(&cluster, "the plan to go on", 0, PLAN_DEADLINE, PlanRecord::is_serving).await?;
     println!("{damaged} table files were damaged");
     let log = cluster.node(target).log();
-    ensure!(log.contains("the data was taken anew from another node"), "{log}");
+    ensure!(log.contains("restored the data from another replica"), "{log}");
     ledger.check_everywhere(&cluster).await?;
     cluster.finish()
 }

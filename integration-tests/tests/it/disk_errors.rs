@@ -163,7 +163,7 @@ async fn all_is_well(cluster: Cluster, ledger: &Ledger) -> anyhow::Result<()> {
     wait_check(&cluster, PLAN_DEADLINE).await?;
     ledger.check_everywhere(&cluster).await?;
     let compared = kvctl_ok(&cluster, &["scrub"]).await?;
-    ensure!(compared.contains("all copies are identical"), "{compared}");
+    ensure!(compared.contains("all replicas are identical"), "{compared}");
     for node in cluster.nodes() {
         ensure!(!node.log().contains("differs in"), "{} raised a false alarm", node.name);
     }

@@ -203,7 +203,7 @@ async fn a_member_that_keeps_no_reserve_and_writes_until_nothing_is_left_goes_on
         write_round(&cluster, round).await?;
         cluster.node(2).check_running()?;
         let told = cluster.node(2).log();
-        ensure!(told.contains("no room at all"), "there was room, so nothing was shown");
+        ensure!(told.contains("no free space at all"), "there was room, so nothing was shown");
         fs::remove_file(filler)?;
         let freed = Instant::now();
         wait_caught_up(&cluster).await?;
@@ -230,7 +230,7 @@ async fn a_node_that_starts_on_a_tiny_full_disk_resumes_when_space_is_freed() ->
     cluster.node(2).start()?;
     wait_for("the node to wait for space", CATCH_UP_DEADLINE, async || {
         let log = cluster.node(2).log();
-        log.contains("the node waits for some").then_some(()).ok_or(log)
+        log.contains("waiting for space").then_some(()).ok_or(log)
     })
     .await?;
     surely(&mut wire, &Request::put("/v1/kv/after", vec![2; VALUE_BYTES])).await?;
@@ -268,7 +268,7 @@ async fn one_on_a_small_disk(
 
 /// What the node with the small disk has said last of the room there, since it was started.
 fn last_word_on_disk(cluster: &Cluster) -> Option<String> {
-    let words = ["disk is full", "disk is nearly full", "disk has room again"];
+    let words = ["disk is full", "disk is nearly full", "disk has enough free space again"];
     let log = cluster.node(2).log();
     let since = log.lines().rev().take_while(|line| !line.contains("starting node="));
     since.into_iter().find(|line| words.iter().any(|word| line.contains(word))).map(str::to_owned)

@@ -186,7 +186,7 @@ async fn what_is_left_is_listed_exported_and_backed_up_with_the_missing_partitio
     let (left, named) = ((0..KEYS).filter(is_left).count(), format!("{}, {}", lost[0], lost[1]));
     cluster.node(3).kill()?;
 
-    let backup = ["backup", "create", &path("backups"), "--patience", "1s", "--partial"];
+    let backup = ["backup", "create", &path("backups"), "--read-timeout", "1s", "--partial"];
     for command in [&["scan", "--partial"][..], &["export", "-", "--partial"], &backup] {
         let output = kvctl(&cluster, command).await?;
         ensure!(output.status.success() && stderr(&output).contains(&named), "{output:?}");

@@ -58,7 +58,7 @@ async fn a_log_tells_the_life_of_the_cluster_and_is_quiet_without_events() -> an
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
     for node in cluster.nodes() {
         line(node, &["started"]).await?;
-        line(node, &["cluster founded", "epoch=1"]).await?;
+        line(node, &["cluster bootstrapped", "epoch=1"]).await?;
         line(node, &["won", "leaderships"]).await?;
     }
     let spare = cluster.add_spare("z1").await?;
@@ -68,8 +68,8 @@ async fn a_log_tells_the_life_of_the_cluster_and_is_quiet_without_events() -> an
     for node in cluster.nodes() {
         for words in [
             ["plan applied: join n4", "plan=1"],
-            ["epoch published", "epoch=2"],
-            ["new owners serve", "plan=1"],
+            ["new ring published", "epoch=2"],
+            ["new owners are serving", "plan=1"],
             ["plan finished", "plan=1"],
         ] {
             line(node, &words).await?;

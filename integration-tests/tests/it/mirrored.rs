@@ -178,7 +178,7 @@ async fn a_cluster_in_use_is_replaced_by_one_with_other_partitions_and_nothing_i
     let cut_over = mirror(&from, &to, &["--cut-over", "-o", "json"])?.output().await?;
     let text = words(&cut_over);
     println!("{text}");
-    ensure!(cut_over.status.success() && text.contains("compared again"), "{text}");
+    ensure!(cut_over.status.success() && text.contains("comparing both clusters again"), "{text}");
     let told: Value = serde_json::from_slice(&cut_over.stdout)?;
     for pause in ["paused_ms", "paused_before_ms"] {
         let millis = told[pause].as_u64().context(pause)?;

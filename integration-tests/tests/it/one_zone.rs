@@ -17,7 +17,7 @@ async fn a_cluster_in_one_zone_is_told_so_wherever_it_is_looked_at() -> anyhow::
 
     let status = kvctl_ok(&cluster, &["status"]).await?;
     println!("{status}");
-    ensure!(status.contains("3 per partition, in 1 zone"), "{status}");
+    ensure!(status.contains("3 replicas per partition, in 1 zone"), "{status}");
     ensure!(status.contains("if zone z1 fails"), "{status}");
     ensure!(status.contains("start nodes in another zone"), "{status}");
     let check = kvctl_ok(&cluster, &["check"]).await?;
@@ -29,7 +29,7 @@ async fn a_cluster_in_one_zone_is_told_so_wherever_it_is_looked_at() -> anyhow::
     kvctl_ok(&cluster, &["join", "n4"]).await?;
     let show = kvctl_ok(&cluster, &["plan", "show"]).await?;
     println!("{show}");
-    ensure!(show.contains("one-zone") && show.contains("3 copies in 1 zone,"), "{show}");
+    ensure!(show.contains("one-zone") && show.contains("3 replicas in 1 zone,"), "{show}");
     kvctl_ok(&cluster, &["plan", "clear"]).await?;
     let now = kvctl(&cluster, &["join", "n4", "--now", "--yes"]);
     let now = tokio::time::timeout(PLAN_DEADLINE, now).await??;
@@ -43,12 +43,15 @@ async fn a_cluster_in_one_zone_is_told_so_wherever_it_is_looked_at() -> anyhow::
     kvctl_ok(&cluster, &["join", "n5", "n6"]).await?;
     let show = kvctl_ok(&cluster, &["plan", "show"]).await?;
     println!("{show}");
-    ensure!(!show.contains("one-zone") && show.contains("then 3 copies in 3 zones"), "{show}");
+    ensure!(
+        !show.contains("one-zone") && show.contains("afterwards 3 replicas in 3 zones"),
+        "{show}"
+    );
     let spread = serve(&cluster, plan.id).await?;
     finish(&cluster, spread.id - 1).await?;
     wait_check(&cluster, PLAN_DEADLINE).await?;
     let status = kvctl_ok(&cluster, &["status"]).await?;
-    ensure!(status.contains("3 per partition, in 3 zones"), "{status}");
+    ensure!(status.contains("3 replicas per partition, in 3 zones"), "{status}");
     let check = kvctl_ok(&cluster, &["check"]).await?;
     ensure!(!check.contains("WARN"), "{check}");
 

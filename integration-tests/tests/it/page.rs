@@ -30,12 +30,12 @@ async fn the_page_shows_what_happens_without_being_loaded_again() -> anyhow::Res
     cluster.add_spare("z1").await?;
     browser.shows(".verdict", "kvctl join n4").await?;
     kvctl_ok(&cluster, &["join", "n4"]).await?;
-    browser.shows("#staged", "8 copies to make").await?;
+    browser.shows("#staged", "8 replicas to transfer").await?;
     kvctl_ok(&cluster, &["plan", "apply", "--yes"]).await?;
     browser.shows("#plan", "join n4 in zone z1").await?;
     hold.release()?;
     browser.shows("#node-n4", "of 8").await?;
-    browser.shows("#plan", "old copies are kept").await?;
+    browser.shows("#plan", "old replicas are kept").await?;
 
     // A step of the charts takes ten seconds.
     browser.shows("#traffic", "Median: ").await?;

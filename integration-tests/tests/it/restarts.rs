@@ -31,7 +31,7 @@ async fn with_each_node_in_maintenance_while_it_restarts_no_write_through_the_ot
         let writes = Load::start(&others, &options, &ledger);
 
         let told = kvctl_ok(&cluster, &["node", "maintenance", "on", &name]).await?;
-        ensure!(told.contains("leads nothing"), "{told}");
+        ensure!(told.contains("leads no partitions"), "{told}");
         ensure!(cluster.info(node).await?.leaders == 0, "{name} leads partitions");
         let check = kvctl(&cluster, &["check"]).await?;
         let lines = String::from_utf8_lossy(&check.stdout).into_owned();
@@ -53,7 +53,7 @@ async fn with_each_node_in_maintenance_while_it_restarts_no_write_through_the_ot
         let order = kvctl(&cluster, &["node", "maintenance", "on", "n2"]).await;
         let told = order.map_err(|error| error.to_string())?;
         let reason = String::from_utf8_lossy(&told.stderr).into_owned();
-        let is_refused = !told.status.success() && reason.contains("missing: n3");
+        let is_refused = !told.status.success() && reason.contains("unavailable: n3");
         is_refused.then_some(()).ok_or(reason)
     })
     .await?;

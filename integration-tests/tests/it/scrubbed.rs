@@ -51,7 +51,7 @@ async fn a_record_that_a_disk_has_lost_is_found_and_taken_from_another_node() ->
         Cluster::start(ClusterOptions { partitions: 4, ..ClusterOptions::default() }).await?;
     kvctl_ok(&cluster, &["put", KEY, "value"]).await?;
     let clean = kvctl_ok(&cluster, &["scrub"]).await?;
-    ensure!(clean == "4 partitions compared: all copies are identical\n", "{clean}");
+    ensure!(clean == "4 partitions compared: all replicas are identical\n", "{clean}");
 
     let wrong = cluster.index_of("n2")?;
     let partition = cluster.locate(wrong, KEY.as_bytes()).await?.partition;
@@ -64,7 +64,7 @@ async fn a_record_that_a_disk_has_lost_is_found_and_taken_from_another_node() ->
     let (out, err) = (String::from_utf8(found.stdout)?, String::from_utf8(found.stderr)?);
     println!("{out}{err}");
     ensure!(
-        found.status.code() == Some(1) && err.contains("copies of 1 partition differ"),
+        found.status.code() == Some(1) && err.contains("replicas of 1 partition differ"),
         "{err}"
     );
     ensure!(out.contains("n1 = n3") || out.contains("n3 = n1"), "{out}");
@@ -89,7 +89,10 @@ async fn a_record_that_a_disk_has_lost_is_found_and_taken_from_another_node() ->
 
     let nothing = kvctl(&cluster, &["scrub", "--repair", "n2", "--yes"]).await?;
     let said = String::from_utf8(nothing.stderr)?;
-    ensure!(!nothing.status.success() && said.contains("no copy is known on n2"), "{said}");
+    ensure!(
+        !nothing.status.success() && said.contains("no divergent replica is known on n2"),
+        "{said}"
+    );
     cluster.finish()
 }
 
@@ -101,6 +104,6 @@ async fn copies_are_compared_although_a_plan_is_in_its_grace_period() -> anyhow:
     cluster.add_spare("z1").await?;
     kvctl_ok(&cluster, &["join", "n4", "--now", "--yes"]).await?;
     let compared = timeout(DEADLINE, kvctl_ok(&cluster, &["scrub"])).await??;
-    ensure!(compared == "8 partitions compared: all copies are identical\n", "{compared}");
+    ensure!(compared == "8 partitions compared: all replicas are identical\n", "{compared}");
     cluster.finish()
 }

@@ -188,12 +188,12 @@ async fn authority_and_certificates_are_replaced_and_no_request_fails() -> anyho
         anyhow::Ok(())
     };
     let load = Load::start(&cluster);
-    credentials.run(&["renew", "--new-authority"])?;
+    credentials.run(&["renew", "--new-ca"])?;
     taken(&cluster, 1).await?;
     clients_follow()?;
     credentials.run(&["renew"])?;
     taken(&cluster, 2).await?;
-    credentials.run(&["renew", "--retire-authority"])?;
+    credentials.run(&["renew", "--retire-ca"])?;
     taken(&cluster, 3).await?;
     clients_follow()?;
     load.end().await?;

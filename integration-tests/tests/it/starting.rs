@@ -47,7 +47,7 @@ fn a_start_that_fails_says_why_in_one_line_with_a_code_of_its_own() -> anyhow::R
 
     check(&start(&["--colour"], &[])?, 2, "--colour")?;
     check(&start(&[], &[("KVNODE_WEIGHT", "none")])?, 2, "KVNODE_WEIGHT")?;
-    check(&start(&["--log-level", "inof"], &[])?, 2, "\"inof\" is no level")?;
+    check(&start(&["--log-level", "inof"], &[])?, 2, "invalid level \"inof\"")?;
     check(&start(&["--config", "/none/such.toml"], &[])?, 3, "/none/such.toml")?;
     check(&run(&["--peer-addr", "192.0.2.1:7401"], &[])?, 4, "--insecure")?;
     check(&start(&["--credentials", "/none/such"], &[])?, 5, "/none/such/ca.crt")?;

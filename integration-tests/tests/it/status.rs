@@ -34,7 +34,7 @@ async fn dead_nodes_are_told_by_name_with_what_they_stop() -> anyhow::Result<()>
     let cluster = Cluster::start(options).await?;
     let all = format!("available    all {PARTITIONS} partitions");
     let lines = first_lines(&cluster, &all).await?;
-    ensure!(lines[1].contains("any one node or any one zone can fail"), "{lines:?}");
+    ensure!(lines[1].contains("even if any one node or zone fails"), "{lines:?}");
     ensure!(complaints(&cluster).await? == (vec![], Some(0)));
 
     let [n2, n4] = [cluster.index_of("n2")?, cluster.index_of("n4")?];
@@ -64,7 +64,9 @@ async fn dead_nodes_are_told_by_name_with_what_they_stop() -> anyhow::Result<()>
         node.kill()?;
     }
     wait_for("n1 to give up", READY_DEADLINE, async || match cluster.ask(0, "/readyz").await {
-        Err(refusal) if refusal.to_string().contains("no partition has a majority") => Ok(()),
+        Err(refusal) if refusal.to_string().contains("no partition has a reachable majority") => {
+            Ok(())
+        }
         other => Err(format!("{other:?}")),
     })
     .await?;

@@ -407,7 +407,14 @@ impl Progress {
 
     fn give_up(&mut self) -> ClientError {
         if self.is_unknown {
-            let last = self.refusal.take().map(|refusal| refusal.detail).or(self.silence.take());
+            let refusal = self.refusal.take().map(|refusal| match refusal.outcome {
+                Outcome::Unknown => refusal.detail,
+                _ => format!(
+                    "one attempt may have been applied, and a retry failed: {}",
+                    without_leader(refusal).detail
+                ),
+            });
+            let last = refusal.or(self.silence.take());
             return ClientError::Unknown { reason: last.unwrap_or_default() };
         }
         if let Some(refusal) = self.refusal.take() {

@@ -342,7 +342,7 @@ pub enum ClusterRefusal {
         plan: PlanId,
     },
     /// The plan's phase does not allow it.
-    #[error("plan {plan} is {phase}")]
+    #[error("not possible while plan {plan} is {phase}")]
     WrongPhase {
         /// The plan.
         plan: PlanId,

@@ -78,13 +78,14 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
             note(&format!(
                 "Copy {dir}/NAME to node NAME, and start the node with `kvnode --name NAME \
                  --credentials DIR`. Then run: kvctl --credentials {dir} init\n{dir}/ca.key and \
-                 {dir}/admin.token grant full access: do not copy them to the nodes."
+                 {dir}/admin.token grant full access: do not copy them to the nodes.\nThe cluster's endpoints are:"
             ));
             print_endpoints(&made)
         }
         Command::Add { place, node } => {
             let credentials = Credentials::at(&place.path(globals));
             credentials.add(node)?;
+            note("Copy the new node's directory to that node. The cluster's endpoints are now:");
             print_endpoints(&credentials)
         }
         Command::Renew { place, names, new_authority, retire_authority } => {

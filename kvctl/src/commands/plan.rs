@@ -150,7 +150,7 @@ pub async fn proceed(
 
 /// What applying a draft does, in sentences.
 fn consequence(draft: &DraftAnswer, preview: &PlanPreview) -> String {
-    let mut sentences = vec![format!("This applies: {}. {MOVES_DATA}", draft.changes.join(", "))];
+    let mut sentences = vec![format!("Changes: {}. {MOVES_DATA}", draft.changes.join(", "))];
     sentences.extend(preview.ended_plans());
     sentences.join(" ")
 }

@@ -33,7 +33,7 @@ pub async fn run(globals: &Globals, Args { yes, restart_empty }: Args) -> Result
     output::confirm(&consequence(&found, restart_empty), yes)?;
     let names = found.gone.iter().map(|name| name.parse());
     let gone = names.collect::<Result<_, _>>().map_err(|error| {
-        Failure::new(Exit::CheckFailed, format!("the node's answer names no nodes: {error}"))
+        Failure::new(Exit::CheckFailed, format!("invalid node name in the response: {error}"))
     })?;
     let lost = found.partitions.iter().filter(|stuck| restart_empty && stuck.from.is_none());
     let request =
@@ -46,9 +46,9 @@ pub async fn run(globals: &Globals, Args { yes, restart_empty }: Args) -> Result
 }
 
 fn nothing_lost(past: &[PastRecovery]) -> String {
-    let mut text = "nothing to recover: everything has a majority\n".to_owned();
+    let mut text = "nothing to recover: every Raft group has a majority\n".to_owned();
     for PastRecovery { at, gone, membership, partitions } in past {
-        let membership = if membership.is_some() { " and the membership" } else { "" };
+        let membership = if membership.is_some() { " and the membership service" } else { "" };
         text.push_str(&format!(
             "{}: {partitions} partitions{membership} were recovered without {}\n",
             output::utc(*at),
@@ -68,25 +68,25 @@ fn consequence(found: &RecoveryPreview, restart_empty: bool) -> String {
     let mut text = String::new();
     if let Some(node) = &found.membership {
         text.push_str(&format!(
-            "Changes of membership have lost their majority: {node} continues alone. "
+            "The membership service has lost its majority and will restart from {node}. "
         ));
     }
     if copies > 0 {
         let sources = sources.into_iter().collect::<Vec<_>>().join(", ");
         text.push_str(&format!(
-            "{copies} partitions have lost their majority: each continues from the newest copy that is left, on \
-             {sources}. Writes that only {gone} had received are lost. "
+            "{copies} partitions have lost their majority. Each will restart from its newest surviving replica, on \
+             {sources}. Writes that reached only {gone} will be lost. "
         ));
     }
     if hopeless > 0 {
         let then = if restart_empty { "restart with no keys" } else { "stay unavailable" };
         text.push_str(&format!(
-            "{hopeless} partitions have no other copy than those on {gone}: THEIR DATA IS LOST, and they {then}. "
+            "{hopeless} partitions have replicas only on {gone}: THEIR DATA IS LOST, and they {then}. "
         ));
     }
     text.push_str(&format!(
         "{gone} cannot be used again with their current data: keep them off, and keep their disks. If one of them can \
-         still be started, do that instead. Start every other node first, including any that joined later."
+         still be started, do that instead. Before you continue, start all surviving nodes, including recently added ones."
     ));
     text
 }
@@ -94,7 +94,7 @@ fn consequence(found: &RecoveryPreview, restart_empty: bool) -> String {
 fn done(answer: &RecoveryAnswer, found: &RecoveryPreview, restart_empty: bool) -> String {
     let RecoveryAnswer { partitions, without_copy, membership, gone: _ } = answer;
     let mut text = match membership {
-        Some(_) => format!("recovered the membership and {partitions} partitions"),
+        Some(_) => format!("recovered the membership service and {partitions} partitions"),
         None => format!("recovered {partitions} partitions"),
     };
     if *without_copy > 0 {
@@ -110,7 +110,7 @@ fn done(answer: &RecoveryAnswer, found: &RecoveryPreview, restart_empty: bool) -
         });
     }
     if *partitions > 0 || *without_copy == 0 || restart_empty {
-        text.push_str("\nMissing copies are being restored: `kvctl status` shows how far that is.");
+        text.push_str("\nMissing replicas are rebuilt if enough nodes remain; otherwise add nodes. See `kvctl status`.");
     }
     text + "\n"
 }
@@ -132,7 +132,7 @@ mod tests {
         assert!(
             text.contains("1 partition: 9.")
                 && text.contains("--partial")
-                && !text.contains("being restored"),
+                && !text.contains("are rebuilt"),
             "{text}"
         );
     }

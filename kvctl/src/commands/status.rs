@@ -220,9 +220,10 @@ async fn show_uninitialised(
     let addresses: Vec<String> =
         client.endpoints().iter().map(|endpoint| endpoint.authority().to_string()).collect();
     let answers = survey::ask_all(globals, &addresses).await;
-    // A cluster is founded by all nodes that are named, or by none.
-    let reached = client.endpoints().iter().zip(&answers).filter(|(_, answer)| answer.is_ok());
-    let endpoints: Vec<String> = reached.map(|(endpoint, _)| endpoint.to_string()).collect();
+    let endpoints: Vec<String> = client.endpoints().iter().map(ToString::to_string).collect();
+    let silent = addresses.iter().zip(&answers).filter(|(_, answer)| answer.is_err());
+    let start: String =
+        silent.map(|(address, _)| format!("start the node at {address}, then ")).collect();
     let credentials = globals.credentials.as_ref();
     let credentials = credentials.map(|it| format!(" --credentials {}", it.display()));
     let credentials = credentials.unwrap_or_default();
@@ -233,7 +234,7 @@ async fn show_uninitialised(
         Some((detail, hint)) => (detail.as_str(), hint.clone()),
         None => (
             "not initialised: no data can be read or written yet",
-            format!("kvctl{credentials} init --endpoints {}", endpoints.join(",")),
+            format!("{start}kvctl{credentials} init --endpoints {}", endpoints.join(",")),
         ),
     };
     if globals.output == Format::Json {

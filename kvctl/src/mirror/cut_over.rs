@@ -118,8 +118,9 @@ impl Mirror {
             Ok(Err(failure)) => {
                 // The next attempt compares all keys, and writes those that differ.
                 claim.note(None).await?;
-                let hint = "another client may have written to the destination; run the same \
-                    command again to correct the differences";
+                let hint = "another client has written to the destination, or the source was \
+                    restored from disk snapshots. Save the destination with `kvctl export`, then \
+                    run the same command again, which deletes keys that the source lacks";
                 return Err(failure.with_hint(hint).into());
             }
             Err(interrupted) => {

@@ -53,7 +53,7 @@ pub fn draft() -> Value {
             ],
             "before": achieved(1.0), "after": achieved(1.5),
             "warnings": [{ "code": "uneven-zones", "detail": "zone z2 holds more" }],
-            "risks": ["any one node may fail without interrupting the service"],
+            "risks": ["any one node can fail without interrupting the service"],
         },
     })
 }
@@ -65,7 +65,7 @@ copies       8 replicas to move (minimum 8), 8.00 MiB
 primaries    4 to change (minimum 3)
 duration     about 2 s
 balance      replicas 1.00 -> 1.50, primaries 1.00 -> 1.00 (busiest node / mean)
-redundancy   3 copies in 3 zones, tolerates the loss of any one zone
+redundancy   3 replicas in 3 zones, tolerates the loss of any one zone
 
 NODE  ZONE  REPLICAS  PRIMARIES  DATA               FREE DISK AFTER
 n1    z1    16 -> 8   6 -> 2     16.00 -> 8.00 MiB  ?
@@ -75,8 +75,8 @@ FROM  TO  REPLICAS  DATA
 n1    n4  8         8.00 MiB
 
 warning      zone z2 holds more (uneven-zones)
-warning      no answer from n3: the sizes above leave out what it holds
-meanwhile    any one node may fail without interrupting the service
+warning      no response from n3: the sizes above exclude that data
+meanwhile    any one node can fail without interrupting the service
 ";
 
 pub fn a_move(partition: u32, stage: &str, step: Option<&str>) -> Value {

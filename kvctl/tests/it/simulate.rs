@@ -91,8 +91,7 @@ fn strategies_say_what_they_cannot_do() {
     assert!(number(&of("ring balanced", "+1")["moved"]) < 0.11);
     assert!(of("jump", "-1")["moved"].is_null());
     let notes = study["notes"].to_string();
-    for reason in ["jump removes only the last bucket", "modulo counts buckets", "plain rendezvous"]
-    {
+    for reason in ["jump hashing can remove only", "modulo hashing does not", "plain rendezvous"] {
         assert!(notes.contains(reason), "{notes}");
     }
 }
@@ -139,7 +138,7 @@ fn a_file_of_keys_is_replayed_and_a_bad_one_named_with_its_line() {
 fn every_format_holds_the_same_numbers() {
     let command = [&["change", "--join"], SMALL].concat();
     let table = stdout(&simulate(&command));
-    assert!(table.contains("[movement]") && table.contains("the ring diff"), "{table}");
+    assert!(table.contains("[movement]") && table.contains("keys checked individually"), "{table}");
     let csv = simulate(&[&command, &["-o", "csv"][..]].concat());
     assert!(stdout(&csv).starts_with("what,partitions,keys,bytes"), "{}", stdout(&csv));
     assert!(stderr(&csv).contains("--sheet to select one of movement, stages"), "{}", stderr(&csv));

@@ -173,7 +173,7 @@ fn a_missing_value_or_command_is_met_with_the_ways_to_give_one() {
     assert!(put.contains("standard input") && put.contains("--file"), "{put}");
     let bare = kvctl().env("KVCTL_ENDPOINTS", "a:1").output().unwrap();
     assert_eq!(bare.status.code(), Some(2));
-    assert!(stderr(&bare).contains("Stage adding spare nodes"), "{}", stderr(&bare));
+    assert!(stderr(&bare).contains("Add spare nodes"), "{}", stderr(&bare));
 }
 
 #[test]
@@ -226,6 +226,8 @@ fn a_cluster_that_was_not_founded_names_the_command() {
     assert!(stderr(&get).contains("kvctl init"), "{}", stderr(&get));
 
     let nobody = format!("127.0.0.1:{}", port + 10);
+    let partly = stdout(&run(&["status", "--endpoints", &format!("{client},{nobody}")]));
+    assert!(partly.contains(&format!("start the node at {nobody}, then")), "{partly}");
     let early = run(&["init", "--endpoints", &format!("{client},{nobody}")]);
     assert_eq!(early.status.code(), Some(7), "{}", stderr(&early));
     let silent = format!("no response from http://{nobody};");

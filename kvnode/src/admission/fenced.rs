@@ -90,22 +90,28 @@ impl Fenced {
         let directory = directory.display();
         let save =
             format!("To save its keys, run `kvnode backup --partial --to BACKUP_DIR {directory}`");
-        let unfence = format!("`kvnode unfence {directory}`");
+        let unfence = format!("`kvnode unfence --yes {directory}`");
+        let discard = format!(
+            "To give up those replicas and rejoin, run `kvnode unfence --discard --yes {directory}`"
+        );
         let rejoin = "To rejoin the cluster as a new node, keep this directory and start with another, empty data directory";
         let advice = match &self.fence {
             Fence::Rejected { why: Rejection::Twin | Rejection::Outvoted, .. } => format!(
-                "To run copied directories as a separate cluster, see `kvnode new-cluster-id --help`. If this directory is the right one, stop the other copy and run {unfence}"
+                "To run copied directories as a separate cluster, see `kvnode new-cluster-id --help`. If you are restoring all nodes from snapshots, or this directory is the right one, stop any other copy of it and run {unfence}"
             ),
             Fence::Rejected { why: Rejection::Outdated, .. } => format!(
                 "If you are restoring all nodes from snapshots, or this directory is the right one, run {unfence}. {rejoin}, then run `kvctl replace`"
             ),
             Fence::LeftOut { recovery, .. } if recovery.survivor.is_none() => {
-                format!(
-                    "{save}. To give up those replicas and rejoin, run `kvnode unfence --discard {directory}`"
-                )
+                format!("{save}. {discard}")
             }
-            Fence::Barred { .. } | Fence::LeftOut { .. } => {
-                format!("{save}. If the recovery was a mistake, run {unfence}. {rejoin}")
+            Fence::LeftOut { .. } => {
+                format!("{save}. If the recovery was a mistake, run {unfence}. {discard}")
+            }
+            Fence::Barred { .. } => {
+                format!(
+                    "{save}. If the recovery was a mistake, or ran on a copy of a node, run {unfence}. {rejoin}"
+                )
             }
             Fence::Rival { .. } => {
                 format!("{save}. To choose this history, run {unfence} on each of its nodes")

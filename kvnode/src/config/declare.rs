@@ -199,8 +199,8 @@ settings! {
     /// Time that open requests have to finish during shutdown.
     drain_timeout: Duration = HttpLimits::default().drain_timeout;
 
-    /// Size at which a partition's Raft log is truncated, or one eighth of this under large writes. Entries that a
-    /// replica still needs are kept, up to log_retain_bytes_max.
+    /// Size at which a partition's Raft log is truncated. A batch of writes that reaches an eighth of this size
+    /// triggers truncation early. Entries that a replica still needs are kept, up to log_retain_bytes_max.
     log_truncate_bytes: ByteSize = ByteSize::of_u64(Settings::default().log_truncate_bytes);
     /// Maximum size of Raft log that a partition retains for lagging replicas. Replicas that are further behind receive
     /// a snapshot.

@@ -203,7 +203,7 @@ fn risks(view: &View, plan: &RingPlan) -> Vec<String> {
     if !targets.is_empty() {
         let targets = any_of(targets);
         risks.push(format!(
-            "if {targets} fails before the new ring is published, only the plan has to wait; \
+            "if {targets} fails before the new ring is published, the plan stalls and clients are unaffected; \
              `kvctl migrate cancel` cancels it"
         ));
     }

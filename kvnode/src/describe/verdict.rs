@@ -131,15 +131,15 @@ fn at_risk(
             )
         }
         (0, 0) if partitions.with_leader() == 0 => {
-            "nothing more: no partition is available".to_owned()
+            "all partitions are already unavailable".to_owned()
         }
         (0, 0) if !cluster_group.stopped_by_node.is_empty() => {
             format!("membership changes if {} fails", names(&cluster_group.stopped_by_node))
         }
         (0, 0) if partitions.read_only > 0 => {
-            "reads are safe: any one node or any one zone can fail".to_owned()
+            "no reads, even if any one node or zone fails".to_owned()
         }
-        (0, 0) => "nothing: any one node or any one zone can fail".to_owned(),
+        (0, 0) => "nothing, even if any one node or zone fails".to_owned(),
         (0, _) => format!("{} if {zone} fails", stopped(of_a_zone)),
         (_, _) if of_a_zone > of_a_node => {
             format!("{} if {node} fails; {of_a_zone} if {zone}", stopped(of_a_node))

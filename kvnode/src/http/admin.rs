@@ -148,7 +148,7 @@ pub async fn init(
     match founded.start {
         FoundingStart::Fresh | FoundingStart::Resumed => Ok(Json(describe::founded(&founded))),
         FoundingStart::Complete => {
-            let detail = format!("cluster {} is already initialized", founded.cluster);
+            let detail = format!("cluster {} is already initialised", founded.cluster);
             let problem = Problem::new(ProblemCode::AlreadyInitialised, detail);
             Err(problem.with_hint("kvctl status").into())
         }

@@ -88,7 +88,7 @@ pub const SEED_HINT: &str = "run `kvctl status` on the seed's node, and `kvctl r
 pub fn not_initialised() -> Refusal {
     let problem = Problem::new(
         ProblemCode::ClusterNotInitialised,
-        "the cluster is not initialized: run `kvctl init`",
+        "the cluster is not initialised: run `kvctl init`",
     );
     problem.with_hint("kvctl init").into()
 }

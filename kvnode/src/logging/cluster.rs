@@ -171,7 +171,7 @@ fn applied(view: &View, plan: &Plan) -> Line {
             changes.join(", ")
         }
     };
-    Line::info(format!("plan applied: {what}; moves {}", plan.moves.len())).of_plan(plan.id)
+    Line::info(format!("plan applied: {what} (moves: {})", plan.moves.len())).of_plan(plan.id)
 }
 
 /// The epoch that a plan published, if it did.

@@ -89,7 +89,7 @@ impl Replicas {
             [group] => Line::warn(text).of_group(*group),
             _ => Line::warn(format!(
                 "{} partitions with a replica on this node have {text}",
-                groups.len()
+                groups.iter().filter_map(|group| group.partition()).count()
             )),
         })
     }

@@ -19,7 +19,7 @@ pub enum Outcome {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RequestError {
     /// The node knows no cluster yet.
-    #[error("the cluster is not initialized")]
+    #[error("the cluster is not initialised")]
     NotInitialised,
     /// The request was to be executed here or not at all, and another node leads.
     #[error("this node does not lead partition {partition}")]

@@ -20,7 +20,7 @@ impl Router {
     /// The reasons why it cannot.
     pub fn ready(&self) -> Result<(), Vec<String>> {
         let Some(view) = self.view() else {
-            return Err(vec!["the cluster is not initialized".to_owned()]);
+            return Err(vec!["the cluster is not initialised".to_owned()]);
         };
         let (here, failing) = (self.node.id(), self.peers.failing_for());
         let fails = |node: NodeId| failing.get(&node).map(|time| *time >= OUT_OF_REACH_AFTER);

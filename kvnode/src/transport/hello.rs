@@ -292,7 +292,7 @@ async fn connect(address: &str) -> Result<TcpStream, ConnectError> {
     let unreachable = |source| ConnectError::Unreachable { address: address.to_owned(), source };
     if address.contains(FORGOTTEN_DOMAIN) {
         return Err(unreachable(std::io::Error::other(
-            "the node's new address is unknown: add it to --seeds",
+            "the node's new address is unknown: add it to --seeds, and check that it has this cluster's ID",
         )));
     }
     let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address))

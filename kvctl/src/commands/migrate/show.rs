@@ -24,7 +24,7 @@ pub async fn run(globals: &Globals, id: Option<u64>) -> Result<(), Failure> {
         vec![partition, from, to, stage, Cell::new(part_copied(it)), left(it)]
     });
     output::text(&globals.table(&columns, rows.collect()))?;
-    note("Run `kvctl migrate why` to see what moves are waiting for; `-o wide` shows all columns.");
+    note("`kvctl migrate why` explains waiting moves; `-o wide` shows all columns.");
     Ok(())
 }
 

@@ -160,7 +160,7 @@ impl Service for Fake {
 
     fn ready(&self) -> Result<(), Vec<String>> {
         if self.view().is_none() {
-            return Err(vec!["the cluster is not initialized".to_owned()]);
+            return Err(vec!["the cluster is not initialised".to_owned()]);
         }
         let reasons = ["partition 3 has no known leader", "partition 4 has no known leader"];
         match self.record(b"not ready") {

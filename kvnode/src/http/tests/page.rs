@@ -41,7 +41,7 @@ async fn the_page_says_what_the_calls_say() {
     .await;
     let staged = page("/ui/live").await;
     assert!(staged.contains("join n4 in zone z1"), "{staged}");
-    assert!(staged.contains(&format!("{copies} copies to make")), "{staged}");
+    assert!(staged.contains(&format!("{copies} replicas to transfer")), "{staged}");
     assert!(!staged.contains("<html"), "{staged}");
 }
 

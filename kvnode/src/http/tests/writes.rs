@@ -298,7 +298,7 @@ async fn a_wrong_batch_is_refused_as_a_whole() {
         (json!({"op": "touch", "key": "a"}), "`touch` requires `ttl`"),
         (json!({"op": "touch", "key": "a", "ttl": 0}), "a number of seconds"),
         (json!({"op": "touch", "key": "a", "ttl": true}), "a number of seconds, \"keep\" or"),
-        (json!({"op": "get", "key": "a", "if_match": [1]}), "a version is a number, an ETag or"),
+        (json!({"op": "get", "key": "a", "if_match": [1]}), "invalid version: expected a number"),
         (json!({"op": "incr", "key": "a", "by": 1.5}), "`ops[1].by`: invalid type"),
         (
             json!({"op": "delete", "key": "a", "if_match": "x"}),

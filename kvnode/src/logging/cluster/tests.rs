@@ -131,7 +131,7 @@ fn a_join_is_told_from_the_registration_to_the_last_copy_destroyed() {
     );
     let applied = story.apply(join);
     let moves = story.state.plans[0].moves.len();
-    assert_eq!(applied, [format!("INFO plan applied: join n4 in zone z1; moves {moves} plan=1")]);
+    assert_eq!(applied, [format!("INFO plan applied: join n4 in zone z1 (moves: {moves}) plan=1")]);
     assert_eq!(
         progress(&story.state).unwrap().to_string(),
         format!("INFO moves: {moves} pending plan=1")
@@ -186,7 +186,7 @@ fn what_holds_moves_up_is_told_once_with_the_remedy() {
     let [line] = told.as_slice() else { panic!("{told:?}") };
     assert!(
         line.starts_with(&format!(
-            "WARN moves blocked: {moves}; copying: the copy to n4 fails: no answer for 30 s (check"
+            "WARN moves blocked: {moves}; copying: the transfer to n4 is failing: no answer for 30 s (check"
         )),
         "{line}"
     );
@@ -194,7 +194,9 @@ fn what_holds_moves_up_is_told_once_with_the_remedy() {
     let told = story.advance(Step::Copying, &Advance::to(Transition::Unblock));
     let [line] = told.as_slice() else { panic!("{told:?}") };
     assert!(
-        line.starts_with("INFO moves no longer blocked; the cause was: copying: the copy to n4"),
+        line.starts_with(
+            "INFO moves no longer blocked; the cause was: copying: the transfer to n4"
+        ),
         "{line}"
     );
     assert_eq!(
