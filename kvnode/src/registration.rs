@@ -48,7 +48,7 @@ pub enum RegistrationState {
 
 /// What a node is told whose identity was given up.
 const GIVEN_UP: &str = "this node was replaced or removed as lost: its data is out of date and is \
-                        not served. To join as a new node, start it with another, empty data directory. Keep this \
+                        not served. To join as a new node, start it with a new, empty data directory. Keep this \
                         one until `kvctl check` passes";
 
 /// What a node says that belongs to no cluster and knows nobody to ask.

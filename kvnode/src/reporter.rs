@@ -183,7 +183,7 @@ impl Reporter {
         {
             let detail = format!(
                 "a corrupt file is still in use, and compactions are paused: replace this node, \
-                 using another, empty data directory ({})",
+                 using a new, empty data directory ({})",
                 damaged.join(", "),
             );
             alarms.push(AlarmReport { code: "unreadable-data".to_owned(), detail });

@@ -159,7 +159,7 @@ pub enum OpenError {
     /// There are files in it that are not a node's.
     #[error(
         "data directory {path} is not empty and is not a ringkv data directory (it contains \
-         `{found}`): use the node's own data directory, or another, empty one"
+         `{found}`): use the node's own data directory, or a new, empty one"
     )]
     Foreign {
         /// The directory.
@@ -170,7 +170,7 @@ pub enum OpenError {
     /// It is a node's, but without an identity.
     #[error(
         "data directory {path} holds no node identity: its first start was interrupted, or files \
-         are missing. Start the node with another, empty data directory. If a node ever ran from \
+         are missing. Start the node with a new, empty data directory. If a node ever ran from \
          this one, then replace the old node with `kvctl replace`"
     )]
     Unfinished {
@@ -204,7 +204,7 @@ pub enum OpenError {
     /// It does not open, and is not mended: what was promised from it may be gone.
     #[error(
         "data directory {path} is damaged and cannot be repaired in place, because it may have \
-         lost acknowledged writes or votes. Keep it, start the node with another, empty data \
+         lost acknowledged writes or votes. Keep it, start the node with a new, empty data \
          directory (it gets a new identity) and replace the old node with `kvctl replace`"
     )]
     Damaged {

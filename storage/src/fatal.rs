@@ -31,7 +31,7 @@ pub fn store_failed(error: &dyn Error) -> ! {
     remember_for_next_start(&words);
     let advice = match words.contains("Corruption") {
         true => {
-            ". If this happens again, start the node with another, empty data directory and \
+            ". If this happens again, start the node with a new, empty data directory and \
              replace the old node with `kvctl replace`"
         }
         false if words.contains("Input/output error") => {

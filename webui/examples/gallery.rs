@@ -169,7 +169,7 @@ fn dead(mut cluster: Cluster, names: &[&str]) -> Cluster {
     cluster.at_risk =
         "up to 66 partitions if n2, n3, n5 or n6 fails; 128 if zone z2 or z3".to_owned();
     cluster.next_step = Some(format!(
-        "restart {name}; if its disk is lost, start it with another, empty data directory, then \
+        "restart {name}; if its disk is lost, start it with a new, empty data directory, then \
          `kvctl replace {name} --now`"
     ));
     cluster

@@ -301,7 +301,7 @@ pub enum ClusterRefusal {
     /// The identity was given up with its node's data.
     #[error(
         "node {node} was removed or replaced as lost: to join as a new node, start it with \
-         another, empty data directory"
+         a new, empty data directory"
     )]
     Barred {
         /// The node.

@@ -56,7 +56,7 @@ impl<R> Replica<R> {
         let reason = format!(
             "the log of {whose} ends at {last}, but this node had acknowledged entries up to \
              {confirmed}. The data directory is an old copy, or the disk has lost writes. Keep it, \
-             start the node with another, empty data directory, then replace the old node with \
+             start the node with a new, empty data directory, then replace the old node with \
              `kvctl replace`"
         );
         Err(StoreError { what: StoreError::FORGOTTEN, reason })

@@ -137,7 +137,7 @@ fn partitions(status: &ClusterStatus) -> Line {
         let first: Vec<String> =
             stuck.iter().take(PARTITIONS_NAMED_MAX).map(ToString::to_string).collect();
         let more = if stuck.len() > first.len() { ", ..." } else { "" };
-        text.push_str(&format!("; without a majority: {}{more}", first.join(", ")));
+        text.push_str(&format!("; partitions without a majority: {}{more}", first.join(", ")));
     }
     let complaint = (Verdict::Fail, text);
     let complaints = if lost == 0 { vec![] } else { vec![complaint] };
@@ -406,7 +406,7 @@ fn digests(told: &Migrations) -> Line {
         spoken_for.extend(plan.moves.iter().map(|it| it.partition));
     }
     let fine = match (compared, left) {
-        (0, 0) => "no replicas have moved yet".to_owned(),
+        (0, 0) => "nothing to compare until replicas move".to_owned(),
         (compared, 0) => format!("all replicas matched after {}", count(compared, "move")),
         (0, left) => format!("{} not verified yet", count(left, "move")),
         (compared, left) => {
@@ -426,7 +426,10 @@ fn disks(status: &ClusterStatus) -> Line {
         let (name, free) = (&node.name, info.disk_available);
         let percent = free.saturating_mul(100) / info.disk_total.max(1);
         if !info.disk_ok {
-            complaints.push((Verdict::Fail, format!("{name} is full: {} free", bytes(free))));
+            complaints.push((
+                Verdict::Fail,
+                format!("{name} is below its disk reserve: {} free", bytes(free)),
+            ));
         } else if info.disk_total > 0 {
             if percent < DISK_FREE_PERCENT_MIN {
                 let detail = format!("{name} has only {} free ({percent}%)", bytes(free));

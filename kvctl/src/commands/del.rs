@@ -110,7 +110,7 @@ async fn delete_many(globals: &Globals, prefix: Bytes, is_confirmed: bool) -> Re
                 0 => String::new(),
                 kept => format!("; kept {kept} that were modified concurrently"),
             };
-            output::note(&format!("deleted {deleted} keys{kept}"));
+            output::note(&format!("deleted {}{kept}", output::count(deleted, "key")));
             Ok(())
         }
         Format::Json => output::json(&json!({ "deleted": deleted, "kept": kept })),

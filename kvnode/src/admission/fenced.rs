@@ -94,7 +94,7 @@ impl Fenced {
         let discard = format!(
             "To give up those replicas and rejoin, run `kvnode unfence --discard --yes {directory}`"
         );
-        let rejoin = "To rejoin the cluster as a new node, keep this directory and start with another, empty data directory";
+        let rejoin = "To rejoin the cluster as a new node, keep this directory and start with a new, empty data directory";
         let advice = match &self.fence {
             Fence::Rejected { why: Rejection::Twin | Rejection::Outvoted, .. } => format!(
                 "To run copied directories as a separate cluster, see `kvnode new-cluster-id --help`. If you are restoring all nodes from snapshots, or this directory is the right one, stop any other copy of it and run {unfence}"

@@ -137,7 +137,7 @@ fn at_risk(
             format!("membership changes if {} fails", names(&cluster_group.stopped_by_node))
         }
         (0, 0) if partitions.read_only > 0 => {
-            "no reads, even if any one node or zone fails".to_owned()
+            "nothing more; reads continue even if any one node or zone fails".to_owned()
         }
         (0, 0) => "nothing, even if any one node or zone fails".to_owned(),
         (0, _) => format!("{} if {zone} fails", stopped(of_a_zone)),
@@ -212,7 +212,7 @@ fn restart(view: &View, nodes: &[NodeStatus], availability: &AvailabilityStatus)
         }
         _ if !availability.is_full || down.len() > 1 => start,
         NodeStage::Member => format!(
-            "{start}; if its disk is lost, start it with another, empty data directory, then \
+            "{start}; if its disk is lost, start it with a new, empty data directory, then \
              `kvctl replace {name} --now`"
         ),
         // Cancelled, a repair would only begin again.

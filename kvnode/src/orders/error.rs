@@ -34,7 +34,7 @@ pub enum OrderError {
     /// A member is to be replaced, and nobody has registered for that.
     #[error(
         "{name} is down, and no new {name} has registered: start one with the same settings and \
-         another, empty data directory"
+         a new, empty data directory"
     )]
     NoReplacement {
         /// The name.

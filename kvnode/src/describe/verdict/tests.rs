@@ -64,7 +64,7 @@ fn each_situation_has_its_sentences_and_each_dead_node_its_alarm() {
     let (now, at_risk, next, alarms) = said(&[4]);
     assert_eq!(now, "all N partitions; n4 (z1) is down");
     assert_eq!(at_risk, "up to N partitions if n2, n3, n5 or n6 fails; N if zone z2 or z3");
-    let lost = "restart n4; if its disk is lost, start it with another, empty data directory, \
+    let lost = "restart n4; if its disk is lost, start it with a new, empty data directory, \
         then `kvctl replace n4 --now`";
     assert_eq!((next.as_deref(), alarms), (Some(lost), 1));
 
