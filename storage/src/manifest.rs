@@ -13,6 +13,7 @@ use rocksdb::DB;
 
 use super::error::is_in_the_data;
 use super::identity::sync_directory;
+use super::keys::Family;
 use super::wal::{self, Flaw, Position, WalDamage, WalError};
 
 /// Cuts off what is torn behind the mark, and refuses if something is missing before it.
@@ -23,6 +24,9 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
     if (Position { log, offset }) < synced {
         return Err(WalError::Damage(WalDamage { file, offset }));
     }
+    if log > synced.log && lacks_startup_records(store, &fs::read(&file)?)? {
+        return Err(WalError::Damage(WalDamage { file, offset }));
+    }
     if let Some((_, Flaw::Zeroed)) = flaw {
         let torn = File::options().write(true).open(&file)?;
         torn.set_len(offset)?;
@@ -31,6 +35,28 @@ pub(super) fn prepare(store: &Path, synced: Option<Position>) -> Result<(), WalE
         tracing::warn!(%file, offset, "the manifest has a torn tail, as after a power failure; discarding the tail");
     }
     Ok(())
+}
+
+/// Whether a manifest that has no mark yet ends within the records that a start wrote.
+///
+/// A start flushes the write-ahead log and writes one record for each column family. The first already declares the log
+/// obsolete, so RocksDB would open without the other families' writes. All name the same next log file, and unlike the
+/// file that a later flush names, that one never exists.
+fn lacks_startup_records(store: &Path, manifest: &[u8]) -> io::Result<bool> {
+    /// With RocksDB's default family.
+    const FAMILIES: usize = Family::ALL.len() + 1;
+    let logs: Vec<u64> = wal::records(manifest).iter().filter_map(|it| next_log(it)).collect();
+    let Some(&newest) = logs.iter().max() else { return Ok(false) };
+    let families = logs.iter().filter(|log| **log == newest).count();
+    Ok(families < FAMILIES && !wal::path(store, newest).try_exists()?)
+}
+
+/// The first log file that a record's column family still needs. It is the first field, a varint (`version_edit.cc`).
+fn next_log(record: &[u8]) -> Option<u64> {
+    const TAG_LOG_NUMBER: u8 = 2;
+    let number = record.strip_prefix(&[TAG_LOG_NUMBER])?;
+    let last = number.iter().position(|byte| *byte < 0x80)?;
+    Some(number[..=last].iter().rfold(0, |sum, byte| sum << 7 | u64::from(byte & 0x7f)))
 }
 
 /// Takes back an ingestion whose sync has failed. RocksDB then deletes the table files, but leaves their record in the

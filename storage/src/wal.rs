@@ -371,6 +371,19 @@ pub(super) fn offsets(log: &[u8]) -> Vec<usize> {
     offsets
 }
 
+/// The payloads of a log's records, up to the first that is not intact.
+pub(super) fn records(log: &[u8]) -> Vec<Vec<u8>> {
+    let (mut records, mut payload) = (Vec::new(), Vec::new());
+    for fragment in offsets(log).into_iter().map(|at| &log[at..]).take_while(|it| is_intact(it)) {
+        let Some((length, kind)) = header(fragment) else { break };
+        payload.extend(&fragment[HEADER_BYTES..HEADER_BYTES + length]);
+        if matches!(kind, TYPE_FULL | TYPE_LAST) {
+            records.push(std::mem::take(&mut payload));
+        }
+    }
+    records
+}
+
 /// Length and type in a record's header.
 fn header(bytes: &[u8]) -> Option<(usize, u8)> {
     let header = bytes.first_chunk::<HEADER_BYTES>()?;

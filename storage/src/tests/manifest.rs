@@ -112,3 +112,28 @@ fn a_flush_whose_file_is_lost_during_a_copy_is_not_taken_back() {
     assert!(is_refused(copy.path()));
     assert_eq!(fs::read(manifest(copy.path())).unwrap(), bytes);
 }
+
+#[test]
+fn a_new_manifest_that_loses_its_end_before_it_is_marked_never_opens_without_the_writes() {
+    let mut fixture = Fixture::with_replica(1).reopen().0;
+    fixture.put(1, KEY, record(1, b"v"));
+    fixture.database.sync_and_mark();
+    let (killed, started) = (fixture.crash(), fixture.crash());
+    // The next start flushes the write-ahead log and begins a manifest. It is killed before it moves the marks.
+    drop(open(started.path()));
+    for mark in ["SYNCED", "SYNCED-MANIFEST"] {
+        fs::copy(killed.path().join(mark), started.path().join(mark)).unwrap();
+    }
+    let bytes = fs::read(manifest(started.path())).unwrap();
+    for end in crate::wal::offsets(&bytes).into_iter().chain([bytes.len()]) {
+        let copy = tempfile::tempdir().unwrap();
+        copy_directory(started.path(), copy.path());
+        fs::write(manifest(copy.path()), &bytes[..end]).unwrap();
+        let has_key = |database: crate::Database| {
+            database.get(PARTITION, Generation(1), KEY).unwrap().is_some()
+        };
+        let opened = try_open(copy.path()).ok().map(|(database, ..)| has_key(database));
+        assert_ne!(opened, Some(false), "cut at {end} of {}", bytes.len());
+        assert!(opened.is_some() || end < bytes.len(), "the whole manifest is rejected");
+    }
+}
