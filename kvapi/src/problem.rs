@@ -235,6 +235,9 @@ pub struct Problem {
     /// For a watch: a resume token that starts at the current time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
+    /// For a watch: the cluster has lost writes from before the resume token that you sent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rolled_back: bool,
     /// The key's current `ETag`, if a condition failed and the key exists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub etag: Option<String>,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raft::eraftpb::Entry;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{LogIndex, Term};
+use crate::ids::{LogIndex, LogPosition, Term};
 
 /// Applied tenures that a replica remembers. An older position cannot be compared, and counts as behind.
 pub const TENURES_MAX: usize = 32;
@@ -84,6 +84,49 @@ impl Outline {
     }
 }
 
+/// An applied entry. A client that holds one can find out later whether the group still has it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Anchor {
+    /// The entry.
+    pub position: LogPosition,
+    /// The mark of its leader; 0 if it is unknown.
+    pub mark: u64,
+}
+
+/// The entries that a replica has applied, without their content.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AppliedLog {
+    /// The last entry.
+    pub last: LogPosition,
+    /// The last tenures, oldest first.
+    pub tenures: Vec<Tenure>,
+}
+
+impl AppliedLog {
+    /// The anchor of the last entry.
+    #[must_use]
+    pub fn anchor(&self) -> Anchor {
+        let tenure = self.tenures.last().filter(|tenure| tenure.term == self.last.term);
+        Anchor { position: self.last, mark: tenure.map_or(0, |tenure| tenure.mark) }
+    }
+
+    /// Whether the log has reached this entry, and is not known to have another in its place.
+    #[must_use]
+    pub fn includes(&self, Anchor { position, mark }: Anchor) -> bool {
+        let theirs = Tenure { first: position.index, term: position.term, mark };
+        position.index <= self.last.index && !differ_at(&self.tenures, &[theirs], position.index)
+    }
+}
+
+impl Anchor {
+    /// Whether a log that has this entry must have the other too, because one leader wrote both.
+    #[must_use]
+    pub fn implies(self, other: Self) -> bool {
+        (self.position.term, self.mark) == (other.position.term, other.mark)
+            && self.position.index >= other.position.index
+    }
+}
+
 /// Whether two logs with these tenures are known to have different entries at an index that both have reached.
 #[must_use]
 pub fn differ_at(one: &[Tenure], other: &[Tenure], index: LogIndex) -> bool {
@@ -121,6 +164,27 @@ mod tests {
             ("before the first known tenure", log(&[(1, 1, 0)], 1, 1)),
         ] {
             assert!(!follower.contradicts(&leader), "{what}");
+        }
+    }
+
+    #[test]
+    fn a_restored_log_does_not_include_an_anchor_from_its_lost_future() {
+        let applied = |tenures, index| {
+            let Outline { term, tenures, last, .. } = log(tenures, index, index);
+            AppliedLog { last: LogPosition { index: last, term }, tenures }
+        };
+        let restored = applied(&[(10, 2, 7), (100, 3, 8)], 120);
+        for (what, seen, is_included) in [
+            ("before the snapshot", applied(&[(10, 2, 7)], 99), true),
+            ("after the restore", applied(&[(10, 2, 7), (100, 3, 8)], 110), true),
+            ("before the first known tenure", applied(&[(2, 1, 5)], 9), true),
+            ("lost, same leader", applied(&[(10, 2, 7)], 100), false),
+            ("lost, repeated term", applied(&[(10, 2, 7), (100, 3, 9)], 110), false),
+            ("lost, without a mark", applied(&[(10, 2, 0)], 110), false),
+            ("lost, beyond the end", applied(&[(10, 2, 7)], 121), false),
+        ] {
+            assert_eq!(restored.includes(seen.anchor()), is_included, "{what}");
+            assert!(is_included || !restored.anchor().implies(seen.anchor()), "{what}");
         }
     }
 

@@ -61,15 +61,15 @@ pub struct Mirror {
     pub to: Side,
     /// Tells this process from others that have mirrored there, or will.
     pub run: u64,
-    /// Whether the operator accepts that the source has been recovered.
+    /// Whether the operator accepts that the source has lost writes in a recovery or a restore.
     pub after_recovery: bool,
 }
 
 /// Why it does not go on as it did.
 #[derive(Debug)]
 enum Stop {
-    /// Not all that has changed is known any more: both have to be compared again.
-    Missed,
+    /// Not all that has changed is known any more: both have to be compared again. Has the last resume token.
+    Missed(Option<String>),
     /// It failed.
     Failed(Failure),
 }
@@ -108,6 +108,7 @@ impl Mirror {
             let followed = async {
                 let changes = Changes::listen(self.from.client(), claim.token()).await?;
                 if claim.token().is_none() {
+                    claim.start_over(changes.token()).await?;
                     self.raise_versions().await?;
                     self.compare(&changes).await?;
                     output::note(&format!(
@@ -128,14 +129,14 @@ impl Mirror {
                     ));
                 }
                 Err(Stop::Failed(failure)) => return Err(failure),
-                Err(Stop::Missed) => {
+                Err(Stop::Missed(seen)) => {
+                    claim.start_over(seen).await?;
                     claim.check_source(&self.from).await?;
                     let name = &self.from.name;
                     output::note(&format!(
                         "the mirror fell behind the watch history of {name}; comparing both \
                          clusters again"
                     ));
-                    claim.note(None).await?;
                 }
             }
         }
@@ -155,6 +156,7 @@ impl Mirror {
                 biased;
                 done = &mut other => return Ok(done),
                 () = lag.wait() => lag.tell(),
+                () = claim.until_due() => claim.save().await?,
                 () = changes.wait() => self.copy_changes(changes, claim, lag).await?,
             }
         }
@@ -171,10 +173,8 @@ impl Mirror {
         let count = news.keys.len();
         self.copy(news.keys).await?;
         lag.note(count, news.since);
-        if let Some(token) = news.token
-            && claim.is_due()
-        {
-            claim.note(Some(token)).await?;
+        if let Some(token) = news.token {
+            claim.advance(token).await?;
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kvcore::outline::{Anchor, AppliedLog};
 use kvcore::partition::KeyEvent;
 use kvcore::{LogIndex, Version};
 use placement::PartitionId;
@@ -9,6 +10,17 @@ use serde::{Deserialize, Serialize};
 
 /// Time for an answer to reach the node that asked: it is sent that much before that node gives up.
 pub const ON_THE_WAY: Duration = Duration::from_millis(1500);
+
+/// From when on a partition keeps its events.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Kept {
+    /// All events after this version are there.
+    pub after: Version,
+    /// A replica that has this version keeps them, too.
+    pub since: Version,
+    /// What the leader had applied when it responded. Since feature level 8.
+    pub log: Option<AppliedLog>,
+}
 
 /// How far somebody has followed a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +44,9 @@ pub struct EventsFound {
     pub gone: Vec<PartitionId>,
     /// Partitions that another node has to be asked about.
     pub elsewhere: Vec<PartitionId>,
+    /// For partitions with news, an entry that is at least as new. On the wire, these follow separately.
+    #[serde(skip)]
+    pub anchors: Vec<(PartitionId, Anchor)>,
 }
 
 /// What happened in a partition.

@@ -73,11 +73,11 @@ impl PeerService for PeerCalls {
                 answer(store.list(partitions, &range, deadline).await, PeerAnswer::Listed)
             }),
             PeerRequest::KeepEvents { partition } => self.later(answerer, async move |store| {
-                answer(store.keep_events(partition, deadline).await, PeerAnswer::Written)
+                answer(store.keep_events(partition, deadline).await, PeerAnswer::from)
             }),
             PeerRequest::Events { cursors } => self.later(answerer, async move |store| {
                 let wait_until = deadline.checked_sub(events::ON_THE_WAY).unwrap_or(deadline);
-                PeerAnswer::Events(store.events(cursors, wait_until).await)
+                store.events(cursors, wait_until).await.into()
             }),
             PeerRequest::RateShares { asked } => {
                 let shares = self.router.store().rate_shares(from, asked);

@@ -140,6 +140,62 @@ async fn a_mirror_keeps_the_writes_that_a_recovery_of_its_source_has_lost() -> a
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mirror_stops_and_a_watch_starts_over_when_their_cluster_is_restored_from_snapshots()
+-> anyhow::Result<()> {
+    let (source, copy, snapshots) = (start(3, 32).await?, start(1, 4).await?, tempfile::tempdir()?);
+    let snapshot = |node: usize| snapshots.path().join(node.to_string());
+    let following = mirror(&source, &copy, &[])?;
+    fill(&source, "old").await?;
+    wait_count(&copy, "old").await?;
+    let before = token(&source).await?;
+    kvctl_ok(&source, &["scrub"]).await?;
+    (0..3).try_for_each(|it| source.node(it).snapshot(&snapshot(it)))?;
+    fill(&source, "lost").await?;
+    wait_count(&copy, "lost").await?;
+    let lost = token(&source).await?;
+
+    // A restart loses nothing.
+    source.nodes().iter().try_for_each(|node| node.kill())?;
+    source.nodes().iter().try_for_each(|node| node.start())?;
+    source.wait_ready().await?;
+    ensure!(!source.client().is_rolled_back("".into(), &lost).await?);
+    fill(&source, "lost too").await?;
+    wait_count(&copy, "lost too").await?;
+
+    source.nodes().iter().try_for_each(|node| node.kill())?;
+    for (index, node) in source.nodes().iter().enumerate() {
+        node.wipe()?;
+        std::fs::rename(snapshot(index), &node.data_dir)?;
+    }
+    source.nodes().iter().try_for_each(|node| node.start())?;
+    source.wait_ready().await?;
+    check_stops(following, "restored from disk snapshots").await?;
+    // The partitions pass the versions and indexes in the tokens.
+    for _ in 0..3 {
+        fill(&source, "new").await?;
+    }
+    check_stops(mirror(&source, &copy, &["--cut-over"])?, "--after-recovery").await?;
+    ensure!(count(&copy, "lost too").await? == KEYS);
+    ensure!(!source.client().is_rolled_back("".into(), &before).await?);
+    let from = WatchOptions { from: Some(lost), ..WatchOptions::default() };
+    let first = Box::pin(source.client().watch(from)).next().await;
+    ensure!(matches!(first, Some(Ok(Watched::Restarted))), "{first:?}");
+
+    let accepted = mirror(&source, &copy, &["--after-recovery"])?;
+    wait_count(&copy, "new").await?;
+    drop(accepted);
+    source.finish().and(copy.finish())
+}
+
+/// A resume token for all keys.
+async fn token(cluster: &Cluster) -> anyhow::Result<String> {
+    match Box::pin(cluster.client().watch(WatchOptions::default())).next().await {
+        Some(Ok(Watched::Token(token))) => Ok(token),
+        other => anyhow::bail!("the watch began with {other:?}"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_nodes_whose_seed_belongs_to_a_cluster_do_not_bootstrap_another() -> anyhow::Result<()>
 {
     let cluster = start(3, 4).await?;

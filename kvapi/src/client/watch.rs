@@ -107,9 +107,10 @@ struct Watcher {
 enum Opened {
     Events(Events),
     /// Some of what happened is not known any more; here is a token for what happens from now on.
-    TooOld(String),
-    /// This node cannot be watched at now.
-    Unreachable(String),
+    TooOld {
+        token: String,
+        rolled_back: bool,
+    },
 }
 
 impl Client {
@@ -120,18 +121,7 @@ impl Client {
         &self,
         options: WatchOptions,
     ) -> impl Stream<Item = Result<Watched, ClientError>> + Send + use<> {
-        let watcher = Watcher {
-            client: self.clone(),
-            options,
-            events: None,
-            told: HashMap::new(),
-            has_begun: false,
-            pause: self.shared.options.backoff_min,
-            avoided: Vec::new(),
-            listing: None,
-            listed: Vec::new().into_iter(),
-        };
-        stream::unfold(Some(watcher), async |watcher| {
+        stream::unfold(Some(Watcher::new(self, options)), async |watcher| {
             let mut watcher = watcher?;
             match watcher.next().await {
                 Ok(watched) => Some((Ok(watched), Some(watcher))),
@@ -139,11 +129,54 @@ impl Client {
             }
         })
     }
+
+    /// Returns whether the cluster has lost writes from before a resume token, as it does when it
+    /// is restored from disk snapshots. The token must come from a watch of `prefix`.
+    ///
+    /// # Errors
+    /// A node rejected the token, or no node responded.
+    pub async fn is_rolled_back(&self, prefix: Bytes, token: &str) -> Result<bool, ClientError> {
+        let options = WatchOptions { prefix, from: Some(token.to_owned()), ..Default::default() };
+        let opened = Watcher::new(self, options).connect().await?;
+        Ok(matches!(opened, Opened::TooOld { rolled_back: true, .. }))
+    }
 }
 
 impl Watcher {
-    async fn next(&mut self) -> Result<Watched, ClientError> {
+    fn new(client: &Client, options: WatchOptions) -> Self {
+        Self {
+            client: client.clone(),
+            options,
+            events: None,
+            told: HashMap::new(),
+            has_begun: false,
+            pause: client.shared.options.backoff_min,
+            avoided: Vec::new(),
+            listing: None,
+            listed: Vec::new().into_iter(),
+        }
+    }
+
+    /// Tries nodes until one responds.
+    async fn connect(&mut self) -> Result<Opened, ClientError> {
         let started = Instant::now();
+        loop {
+            let last = match self.open().await? {
+                Ok(opened) => {
+                    self.has_begun = true;
+                    return Ok(opened);
+                }
+                Err(last) => last,
+            };
+            let waited = started.elapsed();
+            if !self.has_begun && waited >= self.client.shared.options.deadline {
+                return Err(ClientError::Unreachable { waited, last });
+            }
+            self.wait().await;
+        }
+    }
+
+    async fn next(&mut self) -> Result<Watched, ClientError> {
         loop {
             if let Some(listed) = self.listed.next() {
                 return Ok(Watched::Listed(listed));
@@ -165,13 +198,12 @@ impl Watcher {
                 continue;
             }
             let Some(events) = &mut self.events else {
-                match self.open().await? {
+                match self.connect().await? {
                     Opened::Events(events) => {
-                        (self.events, self.has_begun) = (Some(events), true);
+                        self.events = Some(events);
                         self.avoided.clear();
                     }
-                    Opened::TooOld(token) => {
-                        self.has_begun = true;
+                    Opened::TooOld { token, .. } => {
                         self.told.clear();
                         self.options.from = Some(token);
                         self.listing = Some(ScanOptions {
@@ -180,13 +212,6 @@ impl Watcher {
                             ..ScanOptions::default()
                         });
                         return Ok(Watched::Restarted);
-                    }
-                    Opened::Unreachable(last) => {
-                        let waited = started.elapsed();
-                        if !self.has_begun && waited >= self.client.shared.options.deadline {
-                            return Err(ClientError::Unreachable { waited, last });
-                        }
-                        self.wait().await;
                     }
                 }
                 continue;
@@ -237,8 +262,8 @@ impl Watcher {
         })
     }
 
-    /// Asks some node.
-    async fn open(&mut self) -> Result<Opened, ClientError> {
+    /// Tries one node. The inner error says why another node has to be tried.
+    async fn open(&mut self) -> Result<Result<Opened, String>, ClientError> {
         let mut path = format!("{WATCH_PATH}?prefix_b64={}", encode_key64(&self.options.prefix));
         if self.options.values {
             path.push_str("&values=true");
@@ -259,7 +284,7 @@ impl Watcher {
         let routes = self.client.routes();
         let Some(node) = self.client.choose(&call, routes.as_deref(), &self.avoided) else {
             self.avoided.clear();
-            return Ok(Opened::Unreachable("no node responds".to_owned()));
+            return Ok(Err("no node responds".to_owned()));
         };
         self.avoided.push(Arc::clone(&node.authority));
         let pool = self.client.shared.pool(&node.authority)?;
@@ -275,8 +300,8 @@ impl Watcher {
         };
         let (answer, connection) = match timeout(options.deadline, asked).await {
             Ok(Ok(answered)) => answered,
-            Ok(Err(reason)) => return Ok(Opened::Unreachable(reason)),
-            Err(_) => return Ok(Opened::Unreachable("request timed out".to_owned())),
+            Ok(Err(reason)) => return Ok(Err(reason)),
+            Err(_) => return Ok(Err("request timed out".to_owned())),
         };
         let (head, body) = answer.into_parts();
         if matches!(head.status, StatusCode::OK | StatusCode::GONE) {
@@ -286,11 +311,11 @@ impl Watcher {
             self.client.pinned = self.client.pinned.or(cluster);
         }
         if head.status == StatusCode::OK {
-            return Ok(Opened::Events(Events {
+            return Ok(Ok(Opened::Events(Events {
                 body,
                 buffer: BytesMut::new(),
                 _connection: connection,
-            }));
+            })));
         }
         let body = Limited::new(body, REFUSAL_BYTES_MAX).collect();
         let problem = match timeout(options.deadline, body).await {
@@ -298,14 +323,15 @@ impl Watcher {
             Ok(Err(_)) | Err(_) => None,
         };
         match problem {
-            Some(Problem { code: ProblemCode::TokenTooOld, token: Some(token), .. }) => {
-                Ok(Opened::TooOld(token))
-            }
-            Some(problem) if problem.retry == Retry::Safe => {
-                Ok(Opened::Unreachable(problem.detail))
-            }
+            Some(Problem {
+                code: ProblemCode::TokenTooOld,
+                token: Some(token),
+                rolled_back,
+                ..
+            }) => Ok(Ok(Opened::TooOld { token, rolled_back })),
+            Some(problem) if problem.retry == Retry::Safe => Ok(Err(problem.detail)),
             Some(problem) => Err(ClientError::Problem(Box::new(problem))),
-            None => Ok(Opened::Unreachable(format!("{}: {}", node.authority, head.status))),
+            None => Ok(Err(format!("{}: {}", node.authority, head.status))),
         }
     }
 }

@@ -41,6 +41,8 @@ struct State {
     last_hash: Option<u64>,
     /// Partitions that take no more writes, with the version since when.
     read_only: BTreeMap<u32, u64>,
+    /// The newest resume token, taken or not.
+    token: Option<String>,
     stop: Option<Stop>,
 }
 
@@ -66,8 +68,9 @@ impl Changes {
     pub async fn listen(client: &Client, token: Option<&str>) -> Result<Self, Stop> {
         let from = token.map(str::to_owned);
         let is_new = from.is_none();
-        let told = client.watch(WatchOptions { from, all: true, ..WatchOptions::default() });
         let heard = Arc::new(Heard::default());
+        heard.state().token.clone_from(&from);
+        let told = client.watch(WatchOptions { from, all: true, ..WatchOptions::default() });
         heard.state().last_hash = (!is_new).then_some(u64::MAX);
         let task = tokio::spawn(listen(Arc::clone(&heard), told));
         let changes = Self { heard, task };
@@ -77,6 +80,11 @@ impl Changes {
             changes.take()?;
         }
         Ok(changes)
+    }
+
+    /// The newest resume token, whether or not the keys before it are copied.
+    pub fn token(&self) -> Option<String> {
+        self.heard.state().token.clone()
     }
 
     /// From now on, also keys up to this hash matter.
@@ -150,11 +158,16 @@ impl State {
                     self.news.keys.insert(key);
                 }
             }
-            Ok(Watched::Token(token)) => self.news.token = Some(token),
+            Ok(Watched::Token(token)) => {
+                self.token = Some(token.clone());
+                self.news.token = Some(token);
+            }
             Ok(Watched::ReadOnly { partition, version }) => {
                 self.read_only.insert(partition, version);
             }
-            Ok(Watched::Restarted | Watched::Listed(_)) => self.stop = Some(Stop::Missed),
+            Ok(Watched::Restarted | Watched::Listed(_)) => {
+                self.stop = Some(Stop::Missed(self.token.clone()))
+            }
             Err(error) => self.stop = Some(Stop::Failed(Failure::from(error))),
         }
         self.stop.is_some()

@@ -1,11 +1,13 @@
 //! The key by which a cluster is known as a mirror. It keeps everybody else's data from being taken for an old copy.
 
-use std::time::{Duration, Instant};
+use std::future::pending;
+use std::time::Duration;
 
 use backup::{Content, Item};
 use bytes::Bytes;
 use kvapi::{Client, GetOptions, Precondition, ProblemCode, PutOptions};
 use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep_until};
 
 use super::{Mirror, Side, conflict};
 use crate::backups::restore::{refuse_keys, refuse_unfinished_restore};
@@ -15,6 +17,9 @@ use crate::exit::Failure;
 pub const KEY: &str = kvapi::claim::MIRROR_KEY;
 /// How often it is renewed.
 const NOTE_EVERY: Duration = Duration::from_secs(2);
+/// How a source loses writes.
+const RECOVERED: &str = "recovered from a lost majority";
+const RESTORED: &str = "restored from disk snapshots";
 
 /// What the key says.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,11 +31,24 @@ struct Mark {
     /// With this token the watch goes on; none as long as both were not compared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     token: Option<String>,
+    /// While there is no such token: the last one that was heard, by which a restored source is noticed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    seen: Option<String>,
     /// How many times the source and the destination had been recovered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     source_recoveries: Option<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     own_recoveries: Option<u64>,
+}
+
+impl Mark {
+    /// Whether the source has lost writes that the mirror has heard of.
+    async fn is_ahead_of(&self, source: &Side) -> Result<bool, Failure> {
+        match self.token.as_ref().or(self.seen.as_ref()) {
+            Some(token) => Ok(source.client().is_rolled_back(Bytes::new(), token).await?),
+            None => Ok(false),
+        }
+    }
 }
 
 /// The right to write to a mirror.
@@ -41,6 +59,8 @@ pub struct Claim {
     mark: Mark,
     version: u64,
     noted: Instant,
+    /// A newer token than the key has.
+    unsaved: Option<String>,
 }
 
 impl Claim {
@@ -65,24 +85,24 @@ impl Claim {
                 let message = format!("{} is a mirror of another cluster, {}", to.name, mark.of);
                 return Err(conflict(message).with_hint(format!("mirror into a new cluster; if the old source is lost, run `kvctl del {KEY}` on the destination and use it instead")));
             }
-            Some((mark, _))
-                if has_changed(mark.source_recoveries, source_recoveries) && !after_recovery =>
-            {
-                let message = format!(
-                    "{} was recovered from a lost majority, and may have lost writes that only {} still has",
-                    from.name, to.name
-                );
-                return Err(conflict(message).with_hint(
-                    "save the destination with `kvctl export`, then pass --after-recovery to make it match the source",
-                ));
-            }
             Some((mark, version)) => {
-                // After a recovery on either side, all keys are compared again.
-                let is_stale = has_changed(mark.source_recoveries, source_recoveries)
-                    || has_changed(mark.own_recoveries, own_recoveries);
-                let token = mark.token.filter(|_| !is_stale);
+                let loss = match has_changed(mark.source_recoveries, source_recoveries) {
+                    true => Some(RECOVERED),
+                    false => mark.is_ahead_of(from).await?.then_some(RESTORED),
+                };
+                let (token, seen) = match loss {
+                    Some(cause) if !after_recovery => {
+                        return Err(source_lost_writes(&from.name, &to.name, cause));
+                    }
+                    Some(_) => (None, None),
+                    // After a recovery on either side, all keys are compared again.
+                    None if has_changed(mark.own_recoveries, own_recoveries) => {
+                        (None, mark.token.or(mark.seen))
+                    }
+                    None => (mark.token, mark.seen),
+                };
                 (
-                    Mark { of, run, token, source_recoveries, own_recoveries },
+                    Mark { of, run, token, seen, source_recoveries, own_recoveries },
                     Precondition::Version(version),
                 )
             }
@@ -91,27 +111,32 @@ impl Claim {
                     otherwise mirror into a new cluster";
                 refuse_keys(to.client(), hint).await?;
                 (
-                    Mark { of, run, token: None, source_recoveries, own_recoveries },
+                    Mark { of, run, token: None, seen: None, source_recoveries, own_recoveries },
                     Precondition::Absent,
                 )
             }
         };
         let (client, name) = (to.client().clone(), to.name.clone());
-        let mut claim = Self { client, name, mark, version: 0, noted: Instant::now() };
+        let mut claim =
+            Self { client, name, mark, version: 0, noted: Instant::now(), unsaved: None };
         claim.put(precondition).await?;
         Ok(claim)
     }
 
-    /// Fails if another cluster has taken the source's addresses. Older nodes do not reject requests for another cluster.
+    /// Fails if the source has lost writes, or another cluster has taken its addresses. Older nodes do not reject
+    /// requests for another cluster.
     pub async fn check_source(&self, from: &Side) -> Result<(), Failure> {
         let found = from.client().status().await?.cluster_id;
-        if found == self.mark.of {
-            return Ok(());
-        }
         let (source, mirror, of) = (&from.name, &self.name, &self.mark.of);
-        Err(conflict(format!(
-            "{source} is now cluster {found}, but {mirror} is a mirror of cluster {of}"
-        )))
+        if found != *of {
+            return Err(conflict(format!(
+                "{source} is now cluster {found}, but {mirror} is a mirror of cluster {of}"
+            )));
+        }
+        match self.mark.is_ahead_of(from).await? {
+            true => Err(source_lost_writes(source, mirror, RESTORED)),
+            false => Ok(()),
+        }
     }
 
     /// The token with which the watch goes on, unless both have to be compared.
@@ -119,14 +144,30 @@ impl Claim {
         self.mark.token.as_deref()
     }
 
-    /// Whether it is time to note how far the mirror is.
-    pub fn is_due(&self) -> bool {
-        self.noted.elapsed() >= NOTE_EVERY
+    /// All changes before this token are copied. Fails if somebody else has taken the cluster.
+    pub async fn advance(&mut self, token: String) -> Result<(), Failure> {
+        self.unsaved = Some(token);
+        if self.noted.elapsed() >= NOTE_EVERY { self.save().await } else { Ok(()) }
     }
 
-    /// Notes with which token the watch goes on. Fails if somebody else has taken the cluster.
-    pub async fn note(&mut self, token: Option<String>) -> Result<(), Failure> {
-        self.mark.token = token;
+    /// Waits until it is time to save a token.
+    pub async fn until_due(&self) {
+        match self.unsaved {
+            Some(_) => sleep_until(self.noted + NOTE_EVERY).await,
+            None => pending().await,
+        }
+    }
+
+    /// Writes the newest token to the key.
+    pub async fn save(&mut self) -> Result<(), Failure> {
+        (self.mark.token, self.mark.seen) = (self.unsaved.take(), None);
+        self.put(Precondition::Version(self.version)).await
+    }
+
+    /// Records that both clusters have to be compared. `seen` is the last token that was heard.
+    pub async fn start_over(&mut self, seen: Option<String>) -> Result<(), Failure> {
+        self.mark.seen = seen.or(self.mark.token.take()).or(self.mark.seen.take());
+        self.unsaved = None;
         self.put(Precondition::Version(self.version)).await
     }
 
@@ -168,6 +209,13 @@ impl Claim {
         (self.version, self.noted) = (answer.version.unwrap_or_default(), Instant::now());
         Ok(())
     }
+}
+
+fn source_lost_writes(source: &str, mirror: &str, cause: &str) -> Failure {
+    conflict(format!("{source} was {cause}, and may have lost writes that only {mirror} still has"))
+        .with_hint(
+            "save the destination with `kvctl export`, then pass --after-recovery to make it match the source",
+        )
 }
 
 fn has_changed(before: Option<u64>, now: Option<u64>) -> bool {

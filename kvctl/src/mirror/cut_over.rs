@@ -117,10 +117,10 @@ impl Mirror {
             Ok(Ok(compared)) => compared,
             Ok(Err(failure)) => {
                 // The next attempt compares all keys, and writes those that differ.
-                claim.note(None).await?;
-                let hint = "another client has written to the destination, or the source was \
-                    restored from disk snapshots. Save the destination with `kvctl export`, then \
-                    run the same command again, which deletes keys that the source lacks";
+                claim.start_over(changes.token()).await?;
+                let hint = "another client may have written to the destination. Save the \
+                    destination with `kvctl export`, then run the same command again, which \
+                    deletes keys that the source lacks";
                 return Err(failure.with_hint(hint).into());
             }
             Err(interrupted) => {

@@ -205,9 +205,16 @@ fn refusal(app: &App, error: WatchError) -> Refusal {
     match error {
         WatchError::Request(error) => of_request(error, app.service().view().as_deref()),
         WatchError::OtherKeys => refuse(ProblemCode::MalformedRequest, error.to_string()),
-        WatchError::TooOld { now } => {
-            let detail = "the resume token has expired: list the keys, then watch from `token`";
-            Problem { token: Some(now), ..Problem::new(ProblemCode::TokenTooOld, detail) }.into()
+        WatchError::TooOld { now, is_rolled_back: rolled_back } => {
+            let cause = match rolled_back {
+                true => {
+                    "the cluster has lost writes from before the resume token, as after a restore from disk snapshots"
+                }
+                false => "the resume token has expired",
+            };
+            let detail = format!("{cause}: list the keys, then watch from `token`");
+            let problem = Problem::new(ProblemCode::TokenTooOld, detail);
+            Problem { token: Some(now), rolled_back, ..problem }.into()
         }
     }
 }

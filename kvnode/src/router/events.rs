@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use kvcore::outline::{Anchor, AppliedLog};
 use kvcore::partition::{Command, KeyEvent, Outlook, WriteOutcome};
 use kvcore::{Generation, GroupId, Level, LogIndex, Version};
 use placement::{NodeId, PartitionId};
@@ -13,7 +14,7 @@ use super::request::Request;
 use super::{RequestError, RequestOptions, Router};
 use crate::clock;
 use crate::core_handle::{ReplyTo, refusal_of};
-use crate::events::{EventCursor, EventsFound, ON_THE_WAY, PartitionNews};
+use crate::events::{EventCursor, EventsFound, Kept, ON_THE_WAY, PartitionNews};
 use crate::groups::LocalReplica;
 use crate::transport::{PeerAnswer, PeerRefusal, PeerRequest};
 
@@ -28,15 +29,6 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// A replica that has not heard of its leader for longer leaves telling events to others.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
-/// From when on a partition keeps its events.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Kept {
-    /// All events after this version are there.
-    pub after: Version,
-    /// A replica that has this version keeps them, too.
-    pub since: Version,
-}
-
 /// A request to have a partition's events kept.
 #[derive(Clone, Copy, Debug)]
 struct Keep {
@@ -49,7 +41,7 @@ impl Request for Keep {
     const IS_READ: bool = true;
 
     async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Kept, PeerRefusal> {
-        kept(store.keep_events(self.partition, deadline).await?)
+        store.keep_events(self.partition, deadline).await
     }
 
     fn to_peer(self) -> PeerRequest {
@@ -59,6 +51,7 @@ impl Request for Keep {
     fn answer(answer: PeerAnswer) -> Result<Kept, PeerRefusal> {
         match answer {
             PeerAnswer::Written(outcome) => kept(outcome),
+            PeerAnswer::Kept(kept) => Ok(kept),
             other => Err(other.into_refusal()),
         }
     }
@@ -66,7 +59,9 @@ impl Request for Keep {
 
 fn kept(outcome: WriteOutcome) -> Result<Kept, PeerRefusal> {
     match outcome {
-        WriteOutcome::EventsKept { after, version } => Ok(Kept { after, since: version }),
+        WriteOutcome::EventsKept { after, version } => {
+            Ok(Kept { after, since: version, log: None })
+        }
         _ => Err(PeerRefusal::OutcomeUnknown),
     }
 }
@@ -99,6 +94,7 @@ impl Router {
         let give_up = deadline + ON_THE_WAY;
         match self.peers.call(node, PeerRequest::Events { cursors }, give_up).await {
             Ok(PeerAnswer::Events(found)) => found,
+            Ok(PeerAnswer::AnchoredEvents(found, anchors)) => EventsFound { anchors, ..found },
             Ok(_) | Err(_) => EventsFound { elsewhere, ..EventsFound::default() },
         }
     }
@@ -128,16 +124,33 @@ impl LocalStore {
         &self,
         partition: PartitionId,
         deadline: Instant,
-    ) -> Result<WriteOutcome, PeerRefusal> {
+    ) -> Result<Kept, PeerRefusal> {
         let (reply, answer) = ReplyTo::task(None);
         let millis = u64::try_from(KEPT_FOR.as_millis()).expect("some minutes");
-        let with_touches =
-            self.view.with(|view| view.is_some_and(|view| view.state.level >= Level::FIFTH));
+        let with_touches = self.has_level(Level::FIFTH);
         self.core.write(partition, Command::KeepEvents { millis, with_touches }, reply);
-        match self.outcome(answer, deadline).await? {
-            (kvcore::Reply::Written(outcome), _) => Ok(outcome),
-            (reply, _) => Err(refusal_of(reply, self.view.epoch())),
+        let kept = match self.outcome(answer, deadline).await? {
+            (kvcore::Reply::Written(outcome), _) => kept(outcome)?,
+            (reply, _) => return Err(refusal_of(reply, self.view.epoch())),
+        };
+        if !self.has_level(Level::EIGHTH) {
+            return Ok(kept);
         }
+        let database = self.database.clone();
+        let read = move || database.read_point().replica(GroupId::of_partition(partition));
+        let read =
+            tokio::task::spawn_blocking(read).await.map_err(|_| PeerRefusal::ShuttingDown)?;
+        let replica = read.map_err(|error| self.failed(partition, &error))?;
+        // The replica may have been removed or replaced since it applied the command.
+        let replica = replica.filter(|(_, progress)| progress.state.version >= kept.since);
+        let (record, progress) =
+            replica.ok_or(PeerRefusal::NoReplica { epoch: self.view.epoch() })?;
+        let log = AppliedLog { last: progress.applied, tenures: record.tenures };
+        Ok(Kept { log: Some(log), ..kept })
+    }
+
+    fn has_level(&self, level: Level) -> bool {
+        self.view.with(|view| view.is_some_and(|view| view.state.level >= level))
     }
 
     /// What happened after these cursors. Waits until there is something to tell, or until the deadline.
@@ -182,7 +195,7 @@ impl LocalStore {
                     break;
                 }
                 let told = tell(&point, &look);
-                if let Ok(Told::News(events, _)) = &told {
+                if let Ok(Told::News(events, ..)) = &told {
                     bytes += events.iter().map(|event| 24 + event.key.len()).sum::<usize>();
                 }
                 answers.push((look, told));
@@ -198,15 +211,16 @@ impl LocalStore {
                 continue;
             }
             match told {
-                Ok(Told::News(events, through)) if events.is_empty() && through <= cursor.after => {
-                    idle.push((place, applied));
-                }
+                Ok(Told::Nothing) => idle.push((place, applied)),
                 // Also versions without events are told: somebody may wait for them.
-                Ok(Told::News(events, through)) => {
+                Ok(Told::News(events, through, anchor)) => {
                     // There may be more than was read.
                     let seen =
                         if events.len() < EVENTS_AT_ONCE_MAX { applied } else { cursor.seen };
                     found.news.push(PartitionNews { partition, events, through, seen });
+                    if self.has_level(Level::EIGHTH) {
+                        found.anchors.push((partition, anchor));
+                    }
                 }
                 Ok(Told::Gone) => found.gone.push(partition),
                 Err(error) => {
@@ -225,20 +239,20 @@ fn keeps_up(replica: &LocalReplica) -> bool {
 }
 
 enum Told {
-    /// Events, and the version up to which they are all.
-    News(Vec<KeyEvent>, Version),
+    Nothing,
+    /// Events, the version up to which they are all, and the last entry that was applied.
+    News(Vec<KeyEvent>, Version, Anchor),
     /// Some of them are not kept any more.
     Gone,
 }
 
 fn tell(point: &ReadPoint, look: &Look) -> Result<Told, StorageError> {
     let cursor = &look.cursor;
-    let nothing = Told::News(Vec::new(), cursor.after);
     let group = GroupId::of_partition(cursor.partition);
-    let Some((record, progress)) = point.replica(group)? else { return Ok(nothing) };
+    let Some((record, progress)) = point.replica(group)? else { return Ok(Told::Nothing) };
     let state = progress.state;
     match state.outlook(cursor.after, cursor.kept_since) {
-        Outlook::Nothing => return Ok(nothing),
+        Outlook::Nothing => return Ok(Told::Nothing),
         Outlook::Gone => return Ok(Told::Gone),
         Outlook::Events => {}
     }
@@ -248,5 +262,9 @@ fn tell(point: &ReadPoint, look: &Look) -> Result<Told, StorageError> {
         Some(last) if events.len() == EVENTS_AT_ONCE_MAX => last.version,
         Some(_) | None => state.version,
     };
-    Ok(Told::News(events, through))
+    if events.is_empty() && through <= cursor.after {
+        return Ok(Told::Nothing);
+    }
+    let log = AppliedLog { last: progress.applied, tenures: record.tenures };
+    Ok(Told::News(events, through, log.anchor()))
 }

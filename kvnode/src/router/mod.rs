@@ -51,7 +51,6 @@ use silent::SilentNodes;
 use sizes::{check_command, check_key};
 
 pub use error::{Outcome, RequestError};
-pub(crate) use events::Kept;
 pub use kvapi::Consistency;
 pub(crate) use local::{LocalStore, ServedCounters, Stored};
 pub use scan::KeyPage;

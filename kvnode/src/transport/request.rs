@@ -9,6 +9,7 @@ use bytes::Bytes;
 use kvapi::Consistency;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, Registration};
 use kvcore::identity::Fence;
+use kvcore::outline::Anchor;
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Revision, SnapshotId};
 use placement::{Epoch, NodeId, PartitionId};
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::compaction::{CompactionCall, CompactionReport};
-use crate::events::{EventCursor, EventsFound};
+use crate::events::{EventCursor, EventsFound, Kept};
 use crate::hot_keys::HottestKeys;
 use crate::listing::{KeyRange, Listed};
 use crate::rate_limits::RatesByPrefix;
@@ -198,6 +199,10 @@ pub enum PeerAnswer {
     Traffic(History),
     /// The last compaction that was requested. Since feature level 7.
     Compaction(CompactionReport),
+    /// The partition keeps its events. Since feature level 8.
+    Kept(Kept),
+    /// What happened, with [`EventsFound::anchors`]. Since feature level 8.
+    AnchoredEvents(EventsFound, Vec<(PartitionId, Anchor)>),
 }
 
 /// Who a node is.
@@ -332,6 +337,26 @@ impl PeerRequest {
     }
 }
 
+impl From<Kept> for PeerAnswer {
+    fn from(kept: Kept) -> Self {
+        match kept {
+            Kept { after, since: version, log: None } => {
+                Self::Written(WriteOutcome::EventsKept { after, version })
+            }
+            Kept { log: Some(_), .. } => Self::Kept(kept),
+        }
+    }
+}
+
+impl From<EventsFound> for PeerAnswer {
+    fn from(mut found: EventsFound) -> Self {
+        match std::mem::take(&mut found.anchors) {
+            anchors if anchors.is_empty() => Self::Events(found),
+            anchors => Self::AnchoredEvents(found, anchors),
+        }
+    }
+}
+
 impl PeerAnswer {
     /// Why this is not the answer that was waited for: a refusal says so, and an answer to something else leaves
     /// everything open.
@@ -366,6 +391,8 @@ impl PeerAnswer {
                     24 * listed.elsewhere.len() + listed.records.iter().map(record).sum::<usize>()
                 }
                 Self::Events(found) => found.size(),
+                Self::AnchoredEvents(found, anchors) => found.size() + size_of_val(&anchors[..]),
+                Self::Kept(kept) => kept.log.as_ref().map_or(0, |it| size_of_val(&it.tenures[..])),
                 Self::HotKeys(keys) => keys.size(),
                 Self::RateShares(shares) => rates_size(shares),
                 Self::Traffic(history) => history.size(),

@@ -112,6 +112,11 @@ impl Shared {
                 feed.seen = feed.seen.max(news.seen);
             }
         }
+        for (partition, anchor) in found.anchors {
+            if let Some(feed) = state.feeds.get_mut(&partition) {
+                feed.anchored.advance(anchor);
+            }
+        }
         let has_lost = !found.gone.is_empty();
         found.gone.into_iter().for_each(|partition| state.lose(partition));
         for partition in &found.elsewhere {

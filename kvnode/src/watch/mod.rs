@@ -3,6 +3,7 @@
 //! What happened before a watcher came is read for it alone. From then on it is told what the node hears; after that
 //! has ended, or elsewhere, it goes on with its last token.
 
+mod anchors;
 mod follow;
 mod reader;
 mod token;
@@ -19,9 +20,10 @@ use thiserror::Error;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout_at};
 
-use crate::events::{EventCursor, PartitionNews};
-use crate::router::{Kept, RequestError, Router};
+use crate::events::{EventCursor, Kept, PartitionNews};
+use crate::router::{RequestError, Router};
 use crate::view::View;
+use anchors::Anchored;
 use token::History;
 
 pub use reader::{Interest, Notice};
@@ -47,6 +49,8 @@ pub enum WatchError {
     TooOld {
         /// The token.
         now: String,
+        /// Whether the cluster has lost writes from before the token.
+        is_rolled_back: bool,
     },
     /// A partition did not answer.
     #[error(transparent)]
@@ -88,6 +92,7 @@ struct Feed {
     seen: LogIndex,
     /// From when on its events are kept.
     kept: Kept,
+    anchored: Anchored,
     /// When that was last asked for.
     kept_at: Instant,
     /// Watchers that want it.
@@ -101,11 +106,12 @@ struct Feed {
 }
 
 impl Feed {
-    fn new(kept: Kept) -> Self {
+    fn new(mut kept: Kept) -> Self {
         let now = Instant::now();
         Self {
             through: kept.since,
             seen: LogIndex(0),
+            anchored: Anchored::new(kept.log.take()),
             kept,
             kept_at: now,
             readers: 0,
@@ -234,7 +240,7 @@ impl Watches {
         deadline: Instant,
     ) -> Result<Watching, WatchError> {
         let shared = &self.shared;
-        let (history, mut watching) = loop {
+        let (history, is_rolled_back, mut watching) = loop {
             let view = shared.router.view().ok_or(RequestError::NotInitialised)?;
             let (scope, history) = (Scope::of(&view, &interest.prefix), History::of(&view));
             // A token of another history is too old, whatever it is for: clusters are restored with other partitions.
@@ -243,19 +249,25 @@ impl Watches {
                 return Err(WatchError::OtherKeys);
             }
             let hold = self.follow_all(scope, history, deadline).await?;
-            let registered = shared.state().register(scope, &interest, &from, hold);
+            let is_rolled_back = match from.as_ref().filter(is_known) {
+                Some(from) => shared.has_rolled_back(from, deadline).await?,
+                None => false,
+            };
+            let valid = from.as_ref().filter(|_| !is_rolled_back);
+            let registered = shared.state().register(scope, &interest, valid, hold);
             match registered {
-                Ok(watching) => break (history, watching),
+                Ok(watching) => break (history, is_rolled_back, watching),
                 // A partition was lost while others were asked.
                 Err(hold) => drop(hold),
             }
         };
         // Whether all of it is still there has to be known before the answer begins.
-        let is_too_old = from.is_some_and(|from| from.history != history)
+        let is_too_old = is_rolled_back
+            || from.is_some_and(|from| from.history != history)
             || watching.earlier.iter().any(|it| it.cursor.after < it.kept_after)
             || !watching.read_earlier(deadline).await;
         if is_too_old {
-            return Err(WatchError::TooOld { now: watching.begun_at.to_string() });
+            return Err(WatchError::TooOld { now: watching.begun_at.to_string(), is_rolled_back });
         }
         Ok(watching)
     }
@@ -318,9 +330,10 @@ impl Hold {
     /// A partition keeps its events now, and can be followed.
     fn add(&mut self, partition: PartitionId, kept: Kept) {
         let mut state = self.shared.state();
-        let feed = state.feeds.entry(partition).or_insert_with(|| Feed::new(kept));
+        let new = Feed::new(kept);
+        let feed = state.feeds.entry(partition).or_insert_with(|| new.clone());
         if feed.is_lost {
-            *feed = Feed { readers: feed.readers, ..Feed::new(kept) };
+            *feed = Feed { readers: feed.readers, ..new };
         }
         feed.readers += 1;
         self.partitions.push(partition);
@@ -352,6 +365,7 @@ impl State {
             history: self.history.expect("somebody watches"),
             first: PartitionId::new(scope.first),
             versions: scope.partitions().map(|it| through(it).unwrap_or_default()).collect(),
+            anchors: self.anchors(scope),
         }
     }
 
@@ -363,7 +377,7 @@ impl State {
         &mut self,
         scope: Scope,
         interest: &Interest,
-        from: &Option<Position>,
+        from: Option<&Position>,
         mut hold: Hold,
     ) -> Result<Watching, Hold> {
         let is_followed = |partition| self.feeds.get(partition).is_some_and(|feed| !feed.is_lost);
@@ -372,14 +386,14 @@ impl State {
         }
         let mut position = self.position(scope);
         let (mut known, mut earlier) = (BTreeMap::new(), Vec::new());
-        let from = from.iter().filter(|from| from.history == position.history);
+        let from = from.into_iter().filter(|from| from.history == position.history);
         for ((partition, after), told) in from.flat_map(Position::iter).zip(&mut position.versions)
         {
             if after > *told {
                 known.insert(partition, after);
                 *told = after;
             } else if after < *told {
-                let kept = self.feeds[&partition].kept;
+                let kept = &self.feeds[&partition].kept;
                 let (kept_since, seen) = (kept.since, LogIndex(0));
                 let cursor = EventCursor { partition, after, kept_since, seen };
                 earlier.push(Earlier { cursor, until: *told, kept_after: kept.after, failures: 0 });

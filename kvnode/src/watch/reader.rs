@@ -218,7 +218,8 @@ mod tests {
         let (first, history) = (PartitionId::new(0), History::of(&first_view()));
         let reader = Reader::new(Interest::default(), BTreeMap::from([(first, Version(5))]));
         for (head, tokens) in [(4, 0), (5, 1)] {
-            let heads = Position { history, first, versions: vec![Version(head)] };
+            let heads =
+                Position { history, first, versions: vec![Version(head)], anchors: Vec::new() };
             reader.progress(true, &heads, || heads.encode().into());
             assert_eq!(reader.waiting().notices.len(), tokens, "at version {head}");
         }

@@ -2,16 +2,25 @@
 //!
 //! A token holds for a cluster as long as no partition had to be recovered without a majority: after that, versions may
 //! stand for something else. Numbers are written with 7 bits to a byte, since there is one for each partition.
+//!
+//! A restore from disk snapshots repeats versions too, and leaves no trace in the view. So a token also has anchors: the
+//! log entries that the node heard of last. If a restore has lost any entry that the watcher knows, it has lost those.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use kvcore::Version;
+use kvcore::outline::Anchor;
+use kvcore::{LogIndex, LogPosition, Term, Version};
 use placement::PartitionId;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::view::View;
 
+/// One anchor is enough for snapshots of one moment. The others are for partitions whose snapshots are older.
+pub(super) const ANCHORS_MAX: usize = 16;
+
 const FORMAT: u8 = 1;
+/// Since feature level 8.
+const FORMAT_WITH_ANCHORS: u8 = 2;
 const SUM_BYTES: usize = 4;
 
 /// How far a watcher is in each of its partitions, which follow one another.
@@ -23,6 +32,8 @@ pub struct Position {
     pub(super) first: PartitionId,
     /// All events up to these versions have been told.
     pub(super) versions: Vec<Version>,
+    /// Entries of the partitions that changed last.
+    pub(super) anchors: Vec<(PartitionId, Anchor)>,
 }
 
 /// A history in which each version means one thing.
@@ -48,10 +59,19 @@ impl Position {
     /// The token.
     #[must_use]
     pub fn encode(&self) -> String {
-        let mut bytes = vec![FORMAT];
+        let mut bytes = vec![if self.anchors.is_empty() { FORMAT } else { FORMAT_WITH_ANCHORS }];
         bytes.extend(self.history.cluster.to_le_bytes());
         put(&mut bytes, self.history.recoveries);
         put(&mut bytes, u64::from(self.first.get()));
+        if !self.anchors.is_empty() {
+            put(&mut bytes, self.anchors.len() as u64);
+        }
+        for (partition, Anchor { position, mark }) in &self.anchors {
+            for number in [partition.get().into(), position.index.get(), position.term.get(), *mark]
+            {
+                put(&mut bytes, number);
+            }
+        }
         self.versions.iter().for_each(|version| put(&mut bytes, version.get()));
         let sum = xxh3_64(&bytes).to_le_bytes();
         bytes.extend(&sum[..SUM_BYTES]);
@@ -66,16 +86,22 @@ impl Position {
         if xxh3_64(body).to_le_bytes()[..SUM_BYTES] != *sum {
             return None;
         }
-        let (&FORMAT, body) = body.split_first()? else { return None };
+        let (format, body) = body.split_first()?;
         let (cluster, mut body) = body.split_first_chunk()?;
         let cluster = u64::from_le_bytes(*cluster);
         let recoveries = take(&mut body)?;
-        let first = PartitionId::new(u32::try_from(take(&mut body)?).ok()?);
+        let first = take_partition(&mut body)?;
+        let count = match *format {
+            FORMAT => 0,
+            FORMAT_WITH_ANCHORS => take(&mut body).filter(|count| *count <= ANCHORS_MAX as u64)?,
+            _ => return None,
+        };
+        let anchors = (0..count).map(|_| take_anchor(&mut body)).collect::<Option<_>>()?;
         let mut versions = Vec::new();
         while !body.is_empty() {
             versions.push(Version(take(&mut body)?));
         }
-        Some(Self { history: History { cluster, recoveries }, first, versions })
+        Some(Self { history: History { cluster, recoveries }, first, versions, anchors })
     }
 }
 
@@ -85,6 +111,16 @@ fn put(bytes: &mut Vec<u8>, mut number: u64) {
         number >>= 7;
     }
     bytes.push(number as u8);
+}
+
+fn take_anchor(bytes: &mut &[u8]) -> Option<(PartitionId, Anchor)> {
+    let partition = take_partition(bytes)?;
+    let position = LogPosition { index: LogIndex(take(bytes)?), term: Term(take(bytes)?) };
+    Some((partition, Anchor { position, mark: take(bytes)? }))
+}
+
+fn take_partition(bytes: &mut &[u8]) -> Option<PartitionId> {
+    Some(PartitionId::new(u32::try_from(take(bytes)?).ok()?))
 }
 
 fn take(bytes: &mut &[u8]) -> Option<u64> {
@@ -112,7 +148,11 @@ mod tests {
     fn a_token_comes_back_as_it_was_and_nothing_else_is_one() {
         let versions = [0, 1, 127, 128, 300, 1 << 40, u64::MAX].map(Version).to_vec();
         let history = History { cluster: 7, recoveries: 2 };
-        let position = Position { history, first: PartitionId::new(3), versions };
+        let first = PartitionId::new(3);
+        let mut position = Position { history, first, versions, anchors: Vec::new() };
+        assert_eq!(Position::decode(&position.encode()).as_ref(), Some(&position));
+        let entry = LogPosition { index: LogIndex(300), term: Term(4) };
+        position.anchors.push((first, Anchor { position: entry, mark: u64::MAX }));
         let token = position.encode();
         assert_eq!(Position::decode(&token), Some(position));
         for broken in [&token[1..], &token[..token.len() - 1], &token.replace('A', "B"), "", "x"] {

@@ -246,7 +246,7 @@ impl Service for Fake {
         _: Option<Position>,
         _: Instant,
     ) -> BoxFuture<'_, Result<Watching, WatchError>> {
-        Box::pin(async { Err(WatchError::TooOld { now: "now".to_owned() }) })
+        Box::pin(async { Err(WatchError::TooOld { now: "now".to_owned(), is_rolled_back: false }) })
     }
 
     fn clock_ms(&self) -> u64 {

@@ -208,6 +208,42 @@ fn the_bytes_of_requests_and_answers_do_not_change() {
 }
 
 #[test]
+fn the_bytes_of_anchors_do_not_change() {
+    use kvcore::outline::{AppliedLog, Tenure};
+    use kvcore::{LogIndex, LogPosition, Term, Version};
+
+    use crate::events::{EventsFound, Kept};
+    let bytes_of = |answer: PeerAnswer| {
+        let mut body = Vec::new();
+        append_answer(&mut body, 1, &answer);
+        // Without id, length and format.
+        hex(&body[13..])
+    };
+    let log = AppliedLog {
+        last: LogPosition { index: LogIndex(5), term: Term(2) },
+        tenures: vec![Tenure { first: LogIndex(3), term: Term(2), mark: 7 }],
+    };
+    let anchors = vec![(PartitionId::new(9), log.anchor())];
+    let golden = concat!(
+        "17000000",
+        "000000000000000000000000000000000000000000000000", // no news, none gone, none elsewhere
+        "010000000000000009000000",                         // one anchor, of partition 9
+        "050000000000000002000000000000000700000000000000",
+    );
+    assert_eq!(bytes_of(EventsFound { anchors, ..EventsFound::default() }.into()), golden);
+    let golden = concat!(
+        "16000000",
+        "01000000000000000400000000000000",   // after, since
+        "0105000000000000000200000000000000", // the last entry
+        "0100000000000000030000000000000002000000000000000700000000000000",
+    );
+    assert_eq!(
+        bytes_of(Kept { after: Version(1), since: Version(4), log: Some(log) }.into()),
+        golden
+    );
+}
+
+#[test]
 fn the_bytes_of_compaction_calls_do_not_change() {
     use crate::compaction::{CompactionBytes, CompactionCall, CompactionReport};
     /// Id, length and format.
