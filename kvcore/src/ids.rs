@@ -95,10 +95,10 @@ impl GroupId {
         self.0.checked_sub(1).map(PartitionId::new)
     }
 
-    /// The group as operators know it: the number of its partition, or `cluster state`.
+    /// The group as operators know it: the number of its partition, or `membership`.
     #[must_use]
     pub fn label(self) -> String {
-        self.partition().map_or_else(|| "cluster state".to_owned(), |it| it.to_string())
+        self.partition().map_or_else(|| "membership".to_owned(), |it| it.to_string())
     }
 
     /// The raw number, for keys on disk and frames.

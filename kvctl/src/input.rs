@@ -69,7 +69,8 @@ pub fn parse_ttl(text: &str) -> Result<Ttl, String> {
     if text == "keep" {
         return Ok(Ttl::Keep);
     }
-    Ttl::of(parse_duration(text)?)
+    let forms = |error| format!("{error} (a number alone means seconds), or `keep`");
+    Ttl::of(parse_duration(text).map_err(forms)?)
         .ok_or_else(|| "the TTL must be between 1ms and ten years".to_owned())
 }
 

@@ -12,7 +12,7 @@ use kvcore::cluster::{
 };
 use kvcore::{ClusterId, Event, Level, Revision};
 use placement::{
-    Epoch, NodeId, NodeName, PartitionBits, Redundancy, ReplicationFactor, Ring, TokenPolicy, Zone,
+    Epoch, NodeName, PartitionBits, Redundancy, ReplicationFactor, Ring, TokenPolicy, Zone,
 };
 use thiserror::Error;
 use tokio::time::timeout;
@@ -122,7 +122,7 @@ pub enum InitError {
         /// Its peer address.
         address: String,
         /// The node.
-        node: NodeId,
+        node: NodeName,
         /// The cluster.
         cluster: ClusterId,
     },
@@ -320,7 +320,7 @@ async fn accepted_founding(
         // Every one of them came to its cluster later: none can tell how it was founded.
         let it = candidates.iter().find(|it| it.identity.cluster.is_none())?;
         let cluster = candidates.iter().find_map(|it| it.identity.cluster)?;
-        let (address, node) = (it.address.clone(), it.identity.registration.id);
+        let (address, node) = (it.address.clone(), it.identity.registration.name.clone());
         Some(InitError::NotAFounder { address, node, cluster })
     };
     let Some(founding) = founding else {
@@ -331,10 +331,9 @@ async fn accepted_founding(
     };
     let cluster = founding.cluster;
     for candidate in candidates {
-        let node = candidate.identity.registration.id;
-        let address = candidate.address.clone();
-        if !founding.nodes.contains_key(&node) {
-            return Err(InitError::NotAFounder { address, node, cluster });
+        let (node, address) = (&candidate.identity.registration, candidate.address.clone());
+        if !founding.nodes.contains_key(&node.id) {
+            return Err(InitError::NotAFounder { address, node: node.name.clone(), cluster });
         }
         // Who is a founder follows from the first ring only.
         if candidate.identity.cluster.is_none() && newest > founding.epoch() {

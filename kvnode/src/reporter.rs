@@ -192,17 +192,22 @@ impl Reporter {
         alarms.extend(
             standing.map(|(what, detail)| AlarmReport { code: what.code().to_owned(), detail }),
         );
+        let reserve = migration::readable_bytes(self.parts.disk.reserve());
         let detail = match self.parts.disk.room() {
             DiskRoom::Enough => return alarms,
             DiskRoom::Low => {
-                "free space is below the reserve: leaderships move to nodes with free space"
+                format!(
+                    "free space is below the reserve of {reserve}: leaderships move to nodes with free space"
+                )
             }
             DiskRoom::Full => {
-                "free space is below half of the reserve: the node has stopped accepting \
+                format!(
+                    "free space is below half of the reserve of {reserve}: the node has stopped accepting \
                  replicated writes"
+                )
             }
         };
-        alarms.push(AlarmReport { code: "disk-full".to_owned(), detail: detail.to_owned() });
+        alarms.push(AlarmReport { code: "disk-full".to_owned(), detail });
         alarms
     }
 

@@ -99,7 +99,11 @@ fn blocked(reason: &Obstacle, name: impl Fn(NodeId) -> String) -> (String, Optio
                  unreachable, or the throttle or its disk is too slow",
                 name(*node),
             );
-            (reason, Some("kvctl migrate throttle --bytes-per-second N".to_owned()))
+            let command = format!(
+                "check that {} is up, then kvctl migrate throttle --bytes-per-second N",
+                name(*node)
+            );
+            (reason, Some(command))
         }
         Obstacle::CopyFails(node, words) => {
             let node = name(*node);
@@ -144,10 +148,7 @@ fn running(
         Step::Pending | Step::Copying if throttled => {
             ("copying is paused: the throttle is 0".to_owned(), raise())
         }
-        Step::Pending => {
-            let reason = "waiting for other moves to finish copying".to_owned();
-            (reason, raise())
-        }
+        Step::Pending => ("waiting for other moves to finish copying".to_owned(), None),
         Step::Copying => {
             let progress = &subject.progress;
             if progress.bytes_total == 0 && progress.last_error.is_none() {

@@ -162,7 +162,9 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             let name = &node.name;
             note(&match wait::until_up(&layout, &node).await {
                 true => {
-                    format!("{name} is a spare node; run `kvctl join {name}` to add it to the ring")
+                    format!(
+                        "{name} is a spare node; run `kvctl join {name} --now` to add it to the ring"
+                    )
                 }
                 false => {
                     format!("{name} has not registered with the cluster yet; check `kvctl node ls`")

@@ -151,7 +151,7 @@ fn cluster_lines(status: &ClusterStatus) -> String {
     [
         entry("cluster", &status.cluster_id),
         entry("ring", &format!("epoch {}, {} partitions", status.epoch, status.partitions)),
-        entry("copies", &copies),
+        entry("replicas", &copies),
         entry("membership", &format!("leader {leader}, voters {}", names(&group0.voters))),
         read_only,
         maintenance,

@@ -61,7 +61,7 @@ pub fn draft() -> Value {
 const SHOWN: &str = "\
 staged       join n4 in zone z1
 base         epoch 1, digest 18a2ac9a0637f81fc4325fbf0fc53ca1
-copies       8 replicas to move (minimum 8), 8.00 MiB
+transfers    8 replicas to move (minimum 8), 8.00 MiB
 primaries    4 to change (minimum 3)
 duration     about 2 s
 balance      replicas 1.00 -> 1.50, primaries 1.00 -> 1.00 (busiest node / mean)
@@ -76,7 +76,7 @@ n1    n4  8         8.00 MiB
 
 warning      zone z2 holds more (uneven-zones)
 warning      no response from n3: the sizes above exclude that data
-meanwhile    any one node can fail without interrupting the service
+during plan  any one node can fail without interrupting the service
 ";
 
 pub fn a_move(partition: u32, stage: &str, step: Option<&str>) -> Value {
@@ -444,7 +444,7 @@ fn rings_of_made_up_nodes_are_compared_without_a_cluster() {
     let printed = stdout(&output);
     let heading = "\
 rings        epoch 1 -> 2, 120 -> 121 nodes, 4096 partitions x 3 replicas
-copies       99 replicas move (minimum 99), 0.81% of all
+transfers    99 replicas move (minimum 99), 0.81% of all
 ";
     assert!(printed.starts_with(heading), "{printed}");
     assert!(printed.contains("594.00 GiB of 72.00 TiB moves"), "{printed}");

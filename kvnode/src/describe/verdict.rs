@@ -319,10 +319,13 @@ fn grow(nodes: &[NodeStatus], redundancy: &Redundancy) -> Option<String> {
                 .to_owned(),
         ),
         [] => None,
-        [node] => Some(format!("{} holds no data yet: `kvctl join {}`", node.name, node.name)),
-        spares => {
-            Some(format!("{} nodes hold no data yet: `kvctl join --all-spares`", spares.len()))
+        [node] => {
+            Some(format!("{} holds no data yet: `kvctl join {} --now`", node.name, node.name))
         }
+        spares => Some(format!(
+            "{} nodes hold no data yet: `kvctl join --all-spares --now`",
+            spares.len()
+        )),
     }
 }
 

@@ -158,7 +158,7 @@ pub fn of_init(error: InitError) -> Refusal {
         }
         InitError::Stranger { address: _, cluster: _ }
         | InitError::TooLate { cluster: _, epoch: _, address: _ } => {
-            problem(ProblemCode::Conflict).with_hint("kvctl join")
+            problem(ProblemCode::Conflict).with_hint("kvctl join NODE --now")
         }
         InitError::Seed(_) => problem(ProblemCode::Conflict).with_hint(SEED_HINT),
         InitError::Refused { address: _, cluster: _, reason: _ } => problem(ProblemCode::Conflict),
@@ -279,6 +279,7 @@ fn of_cluster(refusal: &ClusterRefusal, detail: &str, view: Option<&View>) -> Re
         ClusterRefusal::WrongPhase { phase, .. } => {
             problem(ProblemCode::WrongPhase).with_hint(match phase.as_str() {
                 "published" => "kvctl migrate rollback",
+                "moving" => "kvctl migrate cancel",
                 _ => "kvctl migrate ls",
             })
         }

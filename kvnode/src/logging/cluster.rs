@@ -243,7 +243,7 @@ fn blocked(old: &View, new: &View, before: Option<&Plan>, plan: &Plan, lines: &m
     for (cause, block) in &now {
         if !known.contains_key(cause) {
             let Block { count, reason, advice } = block;
-            let text = format!("moves blocked: {count}; {reason}{advice}");
+            let text = format!("moves blocked ({count} in this plan): {reason}{advice}");
             lines.push(Line::warn(text).of_plan(plan.id));
         }
     }

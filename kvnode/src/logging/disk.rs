@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use super::line::{Line, Severity};
 use kvcore::message::DiskRoom;
+use migration::readable_bytes;
+
+use super::line::{Line, Severity};
 
 /// A sync that takes this long is more than a hiccup.
 const ALARMING: Duration = Duration::from_secs(1);
@@ -15,6 +17,7 @@ const FAST_LOOKS: u32 = 10;
 pub(super) struct Disk {
     /// A sync that takes longer costs the node its leaderships.
     stall: Duration,
+    reserve_bytes: u64,
     room: DiskRoom,
     slow: Option<Slow>,
 }
@@ -27,8 +30,8 @@ struct Slow {
 }
 
 impl Disk {
-    pub fn new(stall: Duration) -> Self {
-        Self { stall, room: DiskRoom::Enough, slow: None }
+    pub fn new(stall: Duration, reserve_bytes: u64) -> Self {
+        Self { stall, reserve_bytes, room: DiskRoom::Enough, slow: None }
     }
 
     /// Takes a look at the disk: its room, and the longest sync since the last look.
@@ -39,17 +42,18 @@ impl Disk {
 
     fn room(&mut self, room: DiskRoom) -> Option<Line> {
         let before = std::mem::replace(&mut self.room, room);
+        let reserve = readable_bytes(self.reserve_bytes);
         match room {
             _ if room == before => None,
             DiskRoom::Enough => Some(Line::info("disk has enough free space again")),
-            DiskRoom::Low => Some(Line::warn(
-                "disk is nearly full: free space is below disk_reserve_bytes; transferring \
-                 leaderships to nodes with free space",
-            )),
-            DiskRoom::Full => Some(Line::warn(
-                "disk is full: less than half of disk_reserve_bytes is free; this node has \
-                 stopped accepting replicated writes",
-            )),
+            DiskRoom::Low => Some(Line::warn(format!(
+                "disk is nearly full: free space is below the reserve of {reserve} \
+                 (disk_reserve_bytes); transferring leaderships to nodes with free space",
+            ))),
+            DiskRoom::Full => Some(Line::warn(format!(
+                "disk is full: free space is below half of the reserve of {reserve} \
+                 (disk_reserve_bytes); this node has stopped accepting replicated writes",
+            ))),
         }
     }
 
@@ -94,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_slow_disk_leaves_a_line_when_it_begins_gets_worse_and_is_over() {
-        let mut disk = Disk::new(Duration::from_millis(400));
+        let mut disk = Disk::new(Duration::from_millis(400), 1 << 30);
         assert_eq!(look(&mut disk, OK, 399), NOTHING);
         let slow = look(&mut disk, OK, 500);
         assert!(slow[0].starts_with("INFO disk is slow: a sync takes 0.5 s"), "{slow:?}");
@@ -115,7 +119,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_fills_leaves_a_line_at_each_bound_and_another_when_there_is_room() {
-        let mut disk = Disk::new(Duration::from_millis(400));
+        let mut disk = Disk::new(Duration::from_millis(400), 1 << 30);
         let low = look(&mut disk, DiskRoom::Low, 0);
         assert!(low[0].starts_with("WARN disk is nearly full"), "{low:?}");
         let full = look(&mut disk, DiskRoom::Full, 0);

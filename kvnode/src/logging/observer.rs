@@ -87,7 +87,7 @@ impl Observer {
             replicas: Replicas::new(self.core.summaries().await),
             peers: Reached::default(),
             alarms: Vec::new(),
-            disk: Disk::new(self.disk_stall),
+            disk: Disk::new(self.disk_stall, self.disk.reserve()),
             progress: None,
             progress_at: Instant::now(),
         };

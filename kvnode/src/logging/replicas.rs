@@ -205,7 +205,7 @@ fn changes_of(old: &ByGroup, new: &ByGroup, name: &impl Fn(NodeId) -> String) ->
     }
     let leaderships = |verb: &'static str| {
         move |count| match count {
-            1 => format!("{verb} 1 leadership"),
+            1 => format!("{verb} the leadership"),
             _ => format!("{verb} {count} leaderships"),
         }
     };

@@ -37,7 +37,7 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
     let mut text = [
         entry("base", &format!("epoch {}, digest {}", preview.base_epoch, preview.digest)),
         entry(
-            "copies",
+            "transfers",
             &format!(
                 "{} replicas to move (minimum {}), {}",
                 preview.copies_moved,
@@ -77,7 +77,7 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
         text.push_str(&entry("warning", &caution));
     }
     for risk in &preview.risks {
-        text.push_str(&entry("meanwhile", risk));
+        text.push_str(&entry("during plan", risk));
     }
     text
 }

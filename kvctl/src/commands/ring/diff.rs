@@ -226,7 +226,7 @@ impl Report {
         );
         let mut text = [
             entry("rings", &size),
-            entry("copies", &copies),
+            entry("transfers", &copies),
             entry("primaries", &primaries),
             entry("partitions", &format!("{} change", difference.partitions.len())),
         ]

@@ -25,7 +25,7 @@ async fn the_page_says_what_the_calls_say() {
     };
     let first = page("/ui/?key=%7Bcart%7D%2F7&node=n2").await;
     assert!(first.contains("all 16 partitions</h1>"), "{first}");
-    assert!(first.contains("n4 holds no data yet: <code>kvctl join n4</code>"), "{first}");
+    assert!(first.contains("n4 holds no data yet: <code>kvctl join n4 --now</code>"), "{first}");
     let place = operator.get("/v1/locate/%7Bcart%7D%2F7").await["partition"].to_string();
     assert!(first.contains(&format!("is in partition <strong>{place}</strong>")), "{first}");
     assert!(first.contains("kvctl node show n2"), "{first}");

@@ -92,7 +92,7 @@ fn foundings_and_transfers_say_what_stands_in_the_way() {
         InitError::OtherCluster { address: address(), theirs: cluster, ours: ClusterId(2) };
     check(&of_init(foreign), 409, "conflict");
     check(&of_init(InitError::Stranger { address: address(), cluster }), 409, "conflict");
-    let node = NodeId::from_u128(9);
+    let node = name("n9");
     check(&of_init(InitError::NotAFounder { address: address(), node, cluster }), 409, "conflict");
     let impossible = InitError::Impossible(kvcore::cluster::FoundingError::NoFounders);
     check(&of_init(impossible), 400, "malformed-request");

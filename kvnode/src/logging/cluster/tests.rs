@@ -186,7 +186,7 @@ fn what_holds_moves_up_is_told_once_with_the_remedy() {
     let [line] = told.as_slice() else { panic!("{told:?}") };
     assert!(
         line.starts_with(&format!(
-            "WARN moves blocked: {moves}; copying: the transfer to n4 is failing: no answer for 30 s (check"
+            "WARN moves blocked ({moves} in this plan): copying: the transfer to n4 is failing: no answer for 30 s (check"
         )),
         "{line}"
     );

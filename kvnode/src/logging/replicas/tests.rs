@@ -90,7 +90,7 @@ fn one_leadership_is_told_with_its_partition() {
     let mut looks = Looks::new(vec![replica(17, Some(2), &[1, 2, 3])]);
     let won = [replica(17, Some(HERE), &[1, 2, 3])];
     looks.look(&won);
-    assert_eq!(looks.look(&won), ["INFO won 1 leadership from n2 partition=17"]);
+    assert_eq!(looks.look(&won), ["INFO won the leadership from n2 partition=17"]);
 }
 
 #[test]
