@@ -406,7 +406,7 @@ fn digests(told: &Migrations) -> Line {
         spoken_for.extend(plan.moves.iter().map(|it| it.partition));
     }
     let fine = match (compared, left) {
-        (0, 0) => "nothing to compare until replicas move".to_owned(),
+        (0, 0) => "no replicas have moved, so there are no checksums to compare".to_owned(),
         (compared, 0) => format!("all replicas matched after {}", count(compared, "move")),
         (0, left) => format!("{} not verified yet", count(left, "move")),
         (compared, left) => {

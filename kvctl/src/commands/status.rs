@@ -187,9 +187,9 @@ fn plan_lines(status: &ClusterStatus) -> String {
     let what = if plan.changes.is_empty() { plan.kind.clone() } else { plan.changes.join(", ") };
     let paused = if plan.paused { ", paused" } else { "" };
     let stages: Vec<String> =
-        plan.stages.iter().map(|(stage, count)| format!("{stage} {count}")).collect();
+        plan.stages.iter().map(|(stage, count)| format!("{count} {stage}")).collect();
     let (id, phase, stages) = (plan.id, plan.phase, stages.join(", "));
-    text.push_str(&entry("plan", &format!("{id} ({what}), {phase}{paused}: {stages}")));
+    text.push_str(&entry("plan", &format!("{id} ({what}), {phase}{paused}; moves: {stages}")));
     if plan.phase == PlanPhase::Moving {
         let left = plan.eta_ms.map(|left| format!(", {} left", output::span(left)));
         let (done, all) = (bytes(plan.bytes_done), bytes(plan.bytes_total));

@@ -61,7 +61,7 @@ pub fn draft() -> Value {
 const SHOWN: &str = "\
 staged       join n4 in zone z1
 base         epoch 1, digest 18a2ac9a0637f81fc4325fbf0fc53ca1
-transfers    8 replicas to move (minimum 8), 8.00 MiB
+transfers    8 replicas to move (minimum 8), 8.00 MiB of keys and values
 primaries    4 to change (minimum 3)
 duration     about 2 s
 balance      replicas 1.00 -> 1.50, primaries 1.00 -> 1.00 (busiest node / mean)

@@ -90,6 +90,12 @@ fn directory(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
     for (id, departure) in &new.departed {
         if old.departed.get(id) != Some(departure) {
             let text = match departure.is_lost {
+                true if new
+                    .node_named(&departure.name)
+                    .is_some_and(|it| it.registration.id != *id) =>
+                {
+                    "the old node of this name was evicted: its identity and data will not be used again"
+                }
                 true => "node was evicted: its identity and data will not be used again",
                 false => "node has left the cluster",
             };

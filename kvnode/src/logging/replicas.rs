@@ -88,7 +88,7 @@ impl Replicas {
         Some(match groups.as_slice() {
             [group] => Line::warn(text).of_group(*group),
             _ => Line::warn(format!(
-                "{} partitions with a replica on this node have {text}",
+                "{} partitions with a voter on this node have {text}",
                 groups.iter().filter_map(|group| group.partition()).count()
             )),
         })

@@ -105,8 +105,8 @@ impl fmt::Display for PlanWarning {
             Self::NoSpareNode { nodes } => {
                 write!(
                     f,
-                    "each of the {nodes} nodes holds a replica of every partition: no node can \
-                     take over for another"
+                    "each of the {nodes} nodes holds a replica of every partition: if one fails, \
+                     there is no other node on which to rebuild its replicas"
                 )
             }
             Self::OneZone { zone } => {

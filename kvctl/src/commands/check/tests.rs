@@ -247,7 +247,10 @@ fn a_move_without_a_comparison_fails_unless_a_later_plan_speaks_for_its_partitio
 #[test]
 fn moves_that_were_not_compared_yet_are_not_said_to_agree() {
     let none = digests(&Migrations::default());
-    assert_eq!(seen(&none), (Verdict::Pass, "nothing to compare until replicas move"));
+    assert_eq!(
+        seen(&none),
+        (Verdict::Pass, "no replicas have moved, so there are no checksums to compare")
+    );
     let moving = told(&[plan(1, "moving", json!([a_move(5, "copying", false)]))]);
     assert_eq!(seen(&digests(&moving)), (Verdict::Pass, "1 move not verified yet"));
     let half = json!([a_move(5, "serving", true), a_move(6, "serving", false)]);

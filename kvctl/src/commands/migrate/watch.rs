@@ -150,7 +150,7 @@ fn progress(plan: &PlanRecord) -> String {
             None => copied,
         });
     }
-    parts.push(plan.stages());
+    parts.push(format!("moves: {}", plan.stages()));
     format!("{}{paused}: {}", plan.phase, parts.join("; "))
 }
 

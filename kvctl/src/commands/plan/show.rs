@@ -39,7 +39,7 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
         entry(
             "transfers",
             &format!(
-                "{} replicas to move (minimum {}), {}",
+                "{} replicas to move (minimum {}), {} of keys and values",
                 preview.copies_moved,
                 preview.copies_moved_min,
                 bytes(preview.bytes_moved)

@@ -134,7 +134,7 @@ fn partitions_without_a_leader_are_told_when_no_election_helps() {
     }
     assert_eq!(
         looks.look(&led_by(None)),
-        ["WARN 85 partitions with a replica on this node have no leader: a majority of the \
+        ["WARN 85 partitions with a voter on this node have no leader: a majority of the \
             replicas is required"]
     );
     for _ in 0..100 {
