@@ -69,6 +69,19 @@ pub struct KeyChange {
     /// The value in base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub value_b64: Option<String>,
+    /// When you resume from an earlier token and skip events that you have already seen, send `TOKEN.ANCHOR` with the
+    /// last anchor that you received. The watch then starts over if the cluster has lost those events.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub anchor: Option<String>,
+}
+
+/// What to resume from after a token, and the [anchor](KeyChange::anchor) of a later event.
+#[must_use]
+pub fn with_anchor(token: &str, anchor: Option<&str>) -> String {
+    match anchor {
+        Some(anchor) => format!("{}.{anchor}", token.split('.').next().unwrap_or(token)),
+        None => token.to_owned(),
+    }
 }
 
 /// The data of a `progress` event.

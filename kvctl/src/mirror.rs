@@ -108,9 +108,9 @@ impl Mirror {
             let followed = async {
                 let changes = Changes::listen(self.from.client(), claim.token()).await?;
                 if claim.token().is_none() {
-                    claim.start_over(changes.token()).await?;
+                    claim.start_over(changes.seen()).await?;
                     self.raise_versions().await?;
-                    self.compare(&changes).await?;
+                    self.compare(&changes, &mut claim).await?;
                     output::note(&format!(
                         "initial sync of {} is complete; following it",
                         self.from.name
@@ -171,6 +171,9 @@ impl Mirror {
     ) -> Result<(), Stop> {
         let news = changes.take()?;
         let count = news.keys.len();
+        if count > 0 {
+            claim.record_seen(changes.seen()).await?;
+        }
         self.copy(news.keys).await?;
         lag.note(count, news.since);
         if let Some(token) = news.token {

@@ -1,5 +1,6 @@
 //! How nodes ask each other what happened in partitions that somebody watches.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kvcore::outline::{Anchor, AppliedLog};
@@ -46,7 +47,7 @@ pub struct EventsFound {
     pub elsewhere: Vec<PartitionId>,
     /// For partitions with news, an entry that is at least as new. On the wire, these follow separately.
     #[serde(skip)]
-    pub anchors: Vec<(PartitionId, Anchor)>,
+    pub anchors: BTreeMap<PartitionId, Anchor>,
 }
 
 /// What happened in a partition.

@@ -116,6 +116,14 @@ pub async fn stage(
     if let Some(node) = returned(&view.state, &changes) {
         return Err(not_down(service, node, deadline).await);
     }
+    // If a recovery has evicted the whole ring, no repair can remove its nodes: they leave when others join.
+    let evicted = view.state.barred_members();
+    let has_join = changes.iter().any(|change| matches!(change, Change::Join(_)));
+    if has_join && evicted.len() == view.ring.nodes().len() {
+        let named: Vec<_> =
+            view.state.draft.iter().chain(&changes).flat_map(Change::nodes).collect();
+        changes.extend(evicted.into_iter().filter(|it| !named.contains(it)).map(Change::Remove));
+    }
     let draft = view.state.draft.iter().chain(&changes).cloned().collect();
     prepared(service, &view, draft).await??;
     order(service, ClusterCommand::StageAll(changes.clone()), deadline).await?;

@@ -66,10 +66,11 @@ pub struct StoppedCluster {
 }
 
 impl StoppedStore {
-    /// Whether a directory is a node's, and whether it still has a store.
+    /// Whether a directory is a node's, and whether it still has a manifest, without which nothing can be read.
     #[must_use]
     pub fn look_at(path: &Path) -> (bool, bool) {
-        (path.join(FORMAT_FILE).exists(), identity::Directory::holds_store(path))
+        let has_manifest = newest_manifest(&path.join(STORE)).is_some();
+        (has_manifest || path.join(FORMAT_FILE).exists(), has_manifest)
     }
 
     /// Opens a data directory. The temporary directory needs space for its write-ahead log, twice.
@@ -83,12 +84,19 @@ impl StoppedStore {
             source,
         };
         let damaged = |source| OpenError::Damaged { path: path.to_owned(), source };
-        let level = identity::level_of(path, &fs::read(path.join(FORMAT_FILE)).map_err(io)?)?;
+        let mut losses = Vec::new();
+        let format = fs::read(path.join(FORMAT_FILE)).unwrap_or_default();
+        let level = match identity::level_of(path, &format) {
+            Err(OpenError::Foreign { .. }) => {
+                losses.push(format!("{FORMAT_FILE} is missing or damaged"));
+                Level::FIRST
+            }
+            level => level?,
+        };
         let lock = File::open(path.join(LOCK_FILE)).ok();
         if let Some(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock_shared) {
             return Err(OpenError::Locked { path: path.to_owned() });
         }
-        let mut losses = Vec::new();
         if outdated::is_marked(path) {
             losses.push("it is marked as having lost writes".to_owned());
         }
@@ -111,6 +119,14 @@ impl StoppedStore {
                     source,
                 })?;
             fill_shadow(shadow.path(), &path.join(STORE)).map_err(io)?;
+            let current = shadow.path().join("CURRENT");
+            let named = fs::read_to_string(&current).unwrap_or_default();
+            if let Some(newest) = newest_manifest(shadow.path())
+                && !named.strip_suffix('\n').is_some_and(|it| shadow.path().join(it).is_file())
+            {
+                losses.push(format!("db/CURRENT is missing or damaged, so {newest} is used"));
+                fs::write(current, format!("{newest}\n")).map_err(io)?;
+            }
             manifest::prepare(shadow.path(), synced::mark(path, synced::MANIFEST)).map_err(
                 |error| match error {
                     WalError::Damage(damage) => damaged(Damage::Manifest(damage)),
@@ -131,6 +147,8 @@ impl StoppedStore {
                 losses.push(with_original_paths(error.as_ref(), path));
                 shadow = prepare(&mut Vec::new())?;
                 wal::cut_at_gap(shadow.path()).map_err(io)?;
+                // RocksDB opens no store without any log file. This one is too old to be replayed.
+                File::create(wal::path(shadow.path(), 0)).map_err(io)?;
                 open_engine(shadow.path(), Strictness::UpToDamage)
                     .map_err(|_| damaged(Damage::Engine(error)))?
             }
@@ -330,6 +348,13 @@ fn cluster_of(bytes: &[u8]) -> Result<StoppedCluster, DecodeError> {
         }
         Err(error) => Err(error),
     }
+}
+
+/// The name of a store's manifest with the highest number.
+fn newest_manifest(store: &Path) -> Option<String> {
+    let names = fs::read_dir(store).ok()?.filter_map(|it| it.ok()?.file_name().into_string().ok());
+    let numbered = names.filter_map(|it| Some((it.strip_prefix("MANIFEST-")?.parse().ok()?, it)));
+    numbered.max().map(|(_, name): (u64, String)| name)
 }
 
 fn fill_shadow(shadow: &Path, store: &Path) -> io::Result<()> {

@@ -43,6 +43,17 @@ def test_a_watch_continues_on_another_node_without_a_gap_or_a_repetition() -> No
     assert tokens(network) == [b"", b"t1", b"t1"]
 
 
+def test_a_watch_resumes_with_the_anchor_of_the_last_event_since_the_token() -> None:
+    anchored = event("put", key="a", partition=1, version=1, anchor="x")
+    first = event("progress", token="t1") + anchored
+    second = event("progress", token="t2")
+    network = Network([STREAM, first, END, STREAM, second, END, STREAM, put("b", 2)])
+    watch = watcher(network)
+    events = [network.run(watch.next()) for _ in range(2)]
+    assert [it and it.key for it in events] == [b"a", b"b"]
+    assert tokens(network) == [b"", b"t1.x", b"t2"]
+
+
 def test_the_token_covers_what_was_told_before_the_current_event() -> None:
     network = Network(
         [

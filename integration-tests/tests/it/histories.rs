@@ -187,6 +187,36 @@ async fn a_mirror_stops_and_a_watch_starts_over_when_their_cluster_is_restored_f
     source.finish().and(copy.finish())
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_is_noticed_although_no_token_followed_the_lost_write() -> anyhow::Result<()> {
+    let (source, copy, snapshots) = (start(1, 4).await?, start(1, 4).await?, tempfile::tempdir()?);
+    let (node, snapshot) = (source.node(0), snapshots.path().join("n1"));
+    let mut following = mirror(&source, &copy, &[])?;
+    fill(&source, "v").await?;
+    wait_count(&copy, "v").await?;
+    let mut watch = Box::pin(source.client().watch(WatchOptions::default()));
+    ensure!(matches!(watch.next().await, Some(Ok(Watched::Token(_)))));
+    node.snapshot(&snapshot)?;
+
+    source.client().put(b"lost", "v".into(), &PutOptions::default()).await?;
+    let copied = async {
+        while copy.client().get(b"lost", Default::default()).await?.into_value().is_none() {}
+        while !matches!(watch.next().await, Some(Ok(Watched::Put { key, .. })) if key == "lost") {}
+        anyhow::Ok(())
+    };
+    timeout(READY_DEADLINE, copied).await??;
+    following.start_kill()?;
+    node.kill()?;
+    node.wipe()?;
+    std::fs::rename(snapshot, &node.data_dir)?;
+    node.start()?;
+    source.wait_ready().await?;
+    check_stops(mirror(&source, &copy, &[])?, "restored from disk snapshots").await?;
+    let restarted = async { while !matches!(watch.next().await, Some(Ok(Watched::Restarted))) {} };
+    timeout(READY_DEADLINE, restarted).await.context("the watch continues")?;
+    source.finish().and(copy.finish())
+}
+
 /// A resume token for all keys.
 async fn token(cluster: &Cluster) -> anyhow::Result<String> {
     match Box::pin(cluster.client().watch(WatchOptions::default())).next().await {

@@ -166,11 +166,35 @@ async fn an_incomplete_directory_is_reported_and_a_lost_blob_costs_only_its_valu
     );
     check_has(&made, "v", KEYS).await?;
 
-    fs::remove_file(all[0].join("db/CURRENT"))?;
+    let manifest = fs::read_to_string(all[0].join("db/CURRENT"))?;
+    fs::remove_file(all[0].join("db").join(manifest.trim_end()))?;
     let (_, nothing) = backup(&all, &[])?;
     ensure!(
         nothing.status.code() == Some(19) && stderr(&nothing).contains("is left out"),
         "{nothing:?}"
     );
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_directory_is_read_without_its_small_files_and_without_its_log() -> anyhow::Result<()> {
+    let cluster = start(1, 4).await?;
+    let node = cluster.node(0);
+    fill(&cluster, "v").await?;
+    // A start flushes the log.
+    node.kill()?;
+    node.start()?;
+    cluster.wait_ready().await?;
+    node.kill()?;
+    fs::write(node.data_dir.join("FORMAT"), "")?;
+    for path in files(&node.data_dir.join("db"))?.into_keys() {
+        if path.ends_with("CURRENT") || path.extension().is_some_and(|it| it == "log") {
+            fs::remove_file(path)?;
+        }
+    }
+    let made = backup(&directories(&cluster), &[])?;
+    let said = stderr(&made.1);
+    ensure!(["FORMAT", "CURRENT", ".log"].iter().all(|file| said.contains(file)), "{said}");
+    check_has(&made, "v", KEYS).await?;
     cluster.finish()
 }

@@ -52,6 +52,9 @@ async fn a_recovery_on_a_replaced_node_deletes_nothing_of_its_successor() -> any
     let (cluster, successor) = recovered_on_a_replaced_node().await?;
     let successor_node = cluster.node(successor);
     wait_alarm(&cluster, 2, "data-left-out", "n4 at").await?;
+    let checked = kvctl_ok(&cluster, &["check"]).await.map_err(|error| format!("{error:#}"));
+    let has_failed = |line: &str| line.contains("FAIL") && line.contains("data-left-out");
+    ensure!(checked.as_ref().is_err_and(|it| it.lines().any(has_failed)), "{checked:?}");
     let saved = restored(&backup(std::slice::from_ref(&successor_node.data_dir), &[])?).await?;
     ensure!(count(&saved, "new").await? == KEYS);
 
@@ -150,5 +153,24 @@ async fn partitions_without_a_replica_restart_empty_with_new_versions() -> anyho
     ensure!(cluster.client().get(b"k0", GetOptions::default()).await?.into_value().is_none());
     let after = cluster.client().put(b"k0", "v".into(), &PutOptions::default()).await?;
     ensure!(after.version > before.version, "{after:?} repeats a version up to {before:?}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_can_join_after_a_recovery_has_evicted_the_whole_ring() -> anyhow::Result<()> {
+    let mut cluster = start(3, 4).await?;
+    fill(&cluster, "v").await?;
+    let successor = cluster.add_spare("z1").await?;
+    wait_ok(&cluster, &["replace", "n1", "n4", "--now", "--yes"]).await?;
+    [1, 2, successor].iter().try_for_each(|it| cluster.node(*it).kill())?;
+    recover_on(&cluster, 0).await?;
+    let status = wait_ok(&cluster, &["status"]).await?;
+    ensure!(!status.contains("--restart-empty"), "{status}");
+    wait_values(&[cluster.node(0)], "v").await?;
+    let status = wait_ok(&cluster, &["status"]).await?;
+    ensure!(status.contains("kvctl join") && !status.contains("end-grace"), "{status}");
+    let spare = cluster.add_spare("z2").await?;
+    wait_ok(&cluster, &["join", "n5", "--now", "--yes"]).await?;
+    wait_values(&[cluster.node(spare)], "v").await?;
     cluster.finish()
 }

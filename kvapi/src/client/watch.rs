@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::stream::{self, Stream};
+use futures_util::stream::{self, Stream, TryStreamExt};
 use http::{HeaderMap, Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
@@ -20,7 +20,7 @@ use super::{Client, ClientError, ListedKey, ScanOptions};
 use crate::history::History;
 use crate::paths::encode_key64;
 use crate::problem::{Problem, ProblemCode, Retry};
-use crate::watch::{EventKind, KeyChange, Progress, WATCH_PATH};
+use crate::watch::{EventKind, KeyChange, Progress, WATCH_PATH, with_anchor};
 
 /// A node says something at least every ten seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(25);
@@ -94,6 +94,8 @@ struct Watcher {
     /// The newest version that was told of each partition since the last token: after an interruption, events may come
     /// again.
     told: HashMap<u32, u64>,
+    /// The anchor of the last of those events.
+    anchor: Option<Arc<str>>,
     /// Whether a node has ever answered: from then on, no outage ends the watch.
     has_begun: bool,
     pause: Duration,
@@ -121,10 +123,18 @@ impl Client {
         &self,
         options: WatchOptions,
     ) -> impl Stream<Item = Result<Watched, ClientError>> + Send + use<> {
+        self.watch_with_anchors(options).map_ok(|(watched, _)| watched)
+    }
+
+    /// As [`Client::watch`], with the last [anchor](KeyChange::anchor) since the last token beside each item.
+    pub fn watch_with_anchors(
+        &self,
+        options: WatchOptions,
+    ) -> impl Stream<Item = Result<(Watched, Option<Arc<str>>), ClientError>> + Send + use<> {
         stream::unfold(Some(Watcher::new(self, options)), async |watcher| {
             let mut watcher = watcher?;
             match watcher.next().await {
-                Ok(watched) => Some((Ok(watched), Some(watcher))),
+                Ok(watched) => Some((Ok((watched, watcher.anchor.clone())), Some(watcher))),
                 Err(error) => Some((Err(error), None)),
             }
         })
@@ -149,6 +159,7 @@ impl Watcher {
             options,
             events: None,
             told: HashMap::new(),
+            anchor: None,
             has_begun: false,
             pause: client.shared.options.backoff_min,
             avoided: Vec::new(),
@@ -205,6 +216,7 @@ impl Watcher {
                     }
                     Opened::TooOld { token, .. } => {
                         self.told.clear();
+                        self.anchor = None;
                         self.options.from = Some(token);
                         self.listing = Some(ScanOptions {
                             prefix: self.options.prefix.clone(),
@@ -241,16 +253,18 @@ impl Watcher {
         if kind == EventKind::Progress {
             let Progress { token } = serde_json::from_str(&event.data).ok()?;
             self.told.clear();
+            self.anchor = None;
             self.options.from = Some(token.clone());
             return Some(Watched::Token(token));
         }
         let change: KeyChange = serde_json::from_str(&event.data).ok()?;
-        let KeyChange { key, key_b64, partition, version, value, value_b64 } = change;
+        let KeyChange { key, key_b64, partition, version, value, value_b64, anchor } = change;
         let last = self.told.entry(partition).or_default();
         if version <= *last {
             return None;
         }
         *last = version;
+        self.anchor = anchor.map(Arc::from);
         let key = bytes_of(key, key_b64)?;
         Some(match kind {
             EventKind::Put => Watched::Put { key, version, value: bytes_of(value, value_b64) },
@@ -271,11 +285,12 @@ impl Watcher {
         if self.options.all {
             path.push_str("&all=true");
         }
+        let from = self.options.from.as_ref().map(|it| with_anchor(it, self.anchor.as_deref()));
         let call = Call {
             method: Method::POST,
             uri: uri(&path)?,
             headers: HeaderMap::new(),
-            body: self.options.from.clone().unwrap_or_default().into(),
+            body: from.unwrap_or_default().into(),
             effect: Effect::Read,
             target: Target::Any,
             learns_leader: false,

@@ -120,7 +120,10 @@ async fn apply_now(
     when: When,
 ) -> Result<(), Failure> {
     let mut interrupts = Interrupts::listen()?;
-    if draft.changes.len() > count {
+    // The cluster adds these to a join by itself.
+    let requested =
+        draft.changes.iter().filter(|change| !change.starts_with("remove the evicted "));
+    if requested.count() > count {
         // Somebody else staged changes at the same moment: theirs are not discarded.
         return Err(others_staged(&draft.changes));
     }

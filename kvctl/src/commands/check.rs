@@ -483,7 +483,6 @@ fn alarms(status: &ClusterStatus) -> Line {
                 | "duplicate-node"
                 | "node-renamed"
                 | "recovery-ignored"
-                | "data-left-out"
         )
     };
     let complaint = |alarm: &Alarm| {

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
+use kvapi::watch::with_anchor;
 use kvapi::{Client, ClientError, WatchOptions, Watched};
 use placement::key_hash;
 use tokio::sync::{Notify, watch};
@@ -17,6 +18,9 @@ use crate::exit::Failure;
 
 /// Keys that may wait. With more of them nothing is heard until some are taken; the cluster keeps the events meanwhile.
 const KEYS_MAX: usize = 1 << 20;
+
+/// What a watch reports, and its anchor.
+type Item = (Watched, Option<Arc<str>>);
 
 /// Keys that have changed in a cluster.
 #[derive(Debug)]
@@ -43,6 +47,8 @@ struct State {
     read_only: BTreeMap<u32, u64>,
     /// The newest resume token, taken or not.
     token: Option<String>,
+    /// The anchor of the newest event after it.
+    anchor: Option<Arc<str>>,
     stop: Option<Stop>,
 }
 
@@ -70,7 +76,8 @@ impl Changes {
         let is_new = from.is_none();
         let heard = Arc::new(Heard::default());
         heard.state().token.clone_from(&from);
-        let told = client.watch(WatchOptions { from, all: true, ..WatchOptions::default() });
+        let told =
+            client.watch_with_anchors(WatchOptions { from, all: true, ..WatchOptions::default() });
         heard.state().last_hash = (!is_new).then_some(u64::MAX);
         let task = tokio::spawn(listen(Arc::clone(&heard), told));
         let changes = Self { heard, task };
@@ -82,9 +89,9 @@ impl Changes {
         Ok(changes)
     }
 
-    /// The newest resume token, whether or not the keys before it are copied.
-    pub fn token(&self) -> Option<String> {
-        self.heard.state().token.clone()
+    /// A resume token that is valid only while the source has all changes that were heard of, copied or not.
+    pub fn seen(&self) -> Option<String> {
+        self.heard.state().seen()
     }
 
     /// From now on, also keys up to this hash matter.
@@ -122,10 +129,10 @@ impl Changes {
     }
 }
 
-async fn listen(heard: Arc<Heard>, told: impl Stream<Item = Result<Watched, ClientError>>) {
+async fn listen(heard: Arc<Heard>, told: impl Stream<Item = Result<Item, ClientError>>) {
     let mut told = pin!(told);
     while let Some(watched) = told.next().await {
-        let is_token = matches!(watched, Ok(Watched::Token(_)));
+        let is_token = matches!(watched, Ok((Watched::Token(_), _)));
         let is_over = heard.state().note(watched);
         if is_token || is_over {
             heard.is_caught_up.send_replace(true);
@@ -147,8 +154,18 @@ impl Heard {
 }
 
 impl State {
+    fn seen(&self) -> Option<String> {
+        Some(with_anchor(self.token.as_ref()?, self.anchor.as_deref()))
+    }
+
     /// Notes what was heard. Returns whether it was the last thing.
-    fn note(&mut self, watched: Result<Watched, ClientError>) -> bool {
+    fn note(&mut self, item: Result<Item, ClientError>) -> bool {
+        let watched = item.map(|(watched, anchor)| {
+            if watched != Watched::Restarted {
+                self.anchor = anchor;
+            }
+            watched
+        });
         match watched {
             Ok(
                 Watched::Put { key, .. } | Watched::Removed { key, .. } | Watched::Touched { key },
@@ -166,7 +183,7 @@ impl State {
                 self.read_only.insert(partition, version);
             }
             Ok(Watched::Restarted | Watched::Listed(_)) => {
-                self.stop = Some(Stop::Missed(self.token.clone()))
+                self.stop = Some(Stop::Missed(self.seen()))
             }
             Err(error) => self.stop = Some(Stop::Failed(Failure::from(error))),
         }

@@ -31,7 +31,7 @@ struct Mark {
     /// With this token the watch goes on; none as long as both were not compared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     token: Option<String>,
-    /// While there is no such token: the last one that was heard, by which a restored source is noticed.
+    /// A token that covers all changes which may have been copied, by which a restored source is noticed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     seen: Option<String>,
     /// How many times the source and the destination had been recovered.
@@ -44,7 +44,7 @@ struct Mark {
 impl Mark {
     /// Whether the source has lost writes that the mirror has heard of.
     async fn is_ahead_of(&self, source: &Side) -> Result<bool, Failure> {
-        match self.token.as_ref().or(self.seen.as_ref()) {
+        match self.seen.as_ref().or(self.token.as_ref()) {
             Some(token) => Ok(source.client().is_rolled_back(Bytes::new(), token).await?),
             None => Ok(false),
         }
@@ -97,7 +97,7 @@ impl Claim {
                     Some(_) => (None, None),
                     // After a recovery on either side, all keys are compared again.
                     None if has_changed(mark.own_recoveries, own_recoveries) => {
-                        (None, mark.token.or(mark.seen))
+                        (None, mark.seen.or(mark.token))
                     }
                     None => (mark.token, mark.seen),
                 };
@@ -160,13 +160,22 @@ impl Claim {
 
     /// Writes the newest token to the key.
     pub async fn save(&mut self) -> Result<(), Failure> {
-        (self.mark.token, self.mark.seen) = (self.unsaved.take(), None);
+        (self.mark.token, self.noted) = (self.unsaved.take(), Instant::now());
+        self.put(Precondition::Version(self.version)).await
+    }
+
+    /// Records which changes were heard of, before they are copied.
+    pub async fn record_seen(&mut self, seen: Option<String>) -> Result<(), Failure> {
+        if seen == self.mark.seen {
+            return Ok(());
+        }
+        self.mark.seen = seen;
         self.put(Precondition::Version(self.version)).await
     }
 
     /// Records that both clusters have to be compared. `seen` is the last token that was heard.
     pub async fn start_over(&mut self, seen: Option<String>) -> Result<(), Failure> {
-        self.mark.seen = seen.or(self.mark.token.take()).or(self.mark.seen.take());
+        self.mark.seen = seen.or(self.mark.seen.take()).or(self.mark.token.take());
         self.unsaved = None;
         self.put(Precondition::Version(self.version)).await
     }
@@ -192,7 +201,7 @@ impl Claim {
     }
 
     fn taken(&self) -> Failure {
-        conflict(format!("another `kvctl mirror` has taken over {}", self.name))
+        conflict(format!("another `kvctl mirror` has taken over {}, or it was restored", self.name))
     }
 
     fn value(&self) -> Bytes {
@@ -206,7 +215,7 @@ impl Claim {
             Some(ProblemCode::PreconditionFailed) => self.taken(),
             _ => error.into(),
         })?;
-        (self.version, self.noted) = (answer.version.unwrap_or_default(), Instant::now());
+        self.version = answer.version.unwrap_or_default();
         Ok(())
     }
 }

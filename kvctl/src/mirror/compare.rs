@@ -11,6 +11,7 @@ use kvapi::batch::{BatchOp, OpKind};
 use kvapi::paths::encode_key64;
 use placement::{PartitionBits, PartitionId};
 
+use super::claim::Claim;
 use super::copy::until;
 use super::{Mirror, Side, Stop, changes::Changes, claim};
 use crate::bulk;
@@ -24,7 +25,7 @@ const WRITTEN_BYTES: usize = 1 << 20;
 
 impl Mirror {
     /// Makes the second cluster like the first one, but for what has changed since it was read: that is heard of.
-    pub(super) async fn compare(&self, changes: &Changes) -> Result<(), Stop> {
+    pub(super) async fn compare(&self, changes: &Changes, claim: &mut Claim) -> Result<(), Stop> {
         let (from, to) = (partitions(&self.from).await?, partitions(&self.to).await?);
         let count = from.count().min(to.count()) as usize;
         let progress = Progress::new(count, "ranges compared");
@@ -38,7 +39,9 @@ impl Mirror {
             });
             try_join_all(compared).await?;
             // What has changed meanwhile is newer than what was read.
-            self.copy(changes.take()?.keys).await?;
+            let keys = changes.take()?.keys;
+            claim.record_seen(changes.seen()).await?;
+            self.copy(keys).await?;
             progress.set(ranges.end);
         }
         progress.end();

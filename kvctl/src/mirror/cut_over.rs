@@ -117,7 +117,7 @@ impl Mirror {
             Ok(Ok(compared)) => compared,
             Ok(Err(failure)) => {
                 // The next attempt compares all keys, and writes those that differ.
-                claim.start_over(changes.token()).await?;
+                claim.start_over(changes.seen()).await?;
                 let hint = "another client may have written to the destination. Save the \
                     destination with `kvctl export`, then run the same command again, which \
                     deletes keys that the source lacks";

@@ -63,6 +63,11 @@ pub fn change(view: &View, change: &Change) -> String {
     match change {
         Change::Join(spec) => format!("join {} in zone {}", spec.name, spec.zone),
         Change::Drain(node) => format!("drain {}", name_of(view, *node)),
+        Change::Remove(node)
+            if view.state.barred_members().contains(node) && view.state.draft.contains(change) =>
+        {
+            format!("remove the evicted {}", name_of(view, *node))
+        }
         Change::Remove(node) => format!("remove {}", name_of(view, *node)),
         Change::Replace { old, new } => {
             format!("replace {} with {}", name_of(view, *old), new.name)

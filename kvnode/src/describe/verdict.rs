@@ -11,7 +11,7 @@ use placement::{Availability, Change, NodeId, NodeState, Redundancy, Zone};
 use super::in_maintenance;
 use super::plans::{can_roll_back, grace_ends_at, name_of};
 use super::words::{all_of, any_of, count, sorted};
-use crate::alarms::Standing;
+use crate::alarms::{Notice, Standing};
 use crate::view::View;
 
 /// More nodes than this are counted in the sentence about risks, so that it stays on one line.
@@ -157,12 +157,22 @@ pub fn next_step(
     let plan = view.state.plans.iter().rev().find(|plan| !plan.is_over());
     let elect = || "wait a few seconds: partitions are electing a leader".to_owned();
     let is_lost = |partition: &placement::PartitionId| {
-        view.state.voters(*partition).iter().all(|voter| view.state.is_barred(voter.node))
+        let survivor = view.state.survivor(*partition).map(|(survivor, _)| survivor.member);
+        let mut replicas = view.state.voters(*partition).into_iter().chain(survivor);
+        replicas.all(|replica| view.state.is_barred(replica.node))
     };
     let lost = || {
         "partitions have no replica left: `kvctl recover --restart-empty` restarts them without keys".to_owned()
     };
-    restart(view, nodes, availability)
+    let left_out = || {
+        let mut alarms =
+            nodes.iter().filter_map(|node| node.info.as_ref()).flat_map(|it| &it.alarms);
+        Some(alarms.find(|it| it.code == Notice::DataLeftOut.code())?.detail.clone())
+    };
+    let has_evicted_owners = !view.state.barred_members().is_empty();
+    let refill = || "start more nodes, then `kvctl join`: the owners were evicted".to_owned();
+    left_out()
+        .or_else(|| restart(view, nodes, availability))
         .or_else(|| availability.without_majority.iter().any(is_lost).then(lost))
         .or_else(|| (availability.partitions_electing > 0).then(elect))
         .or_else(|| free_space(nodes))
@@ -171,6 +181,7 @@ pub fn next_step(
         .or_else(|| staged(view))
         .or_else(|| end_maintenance(view))
         .or_else(|| grow(nodes, &view.ring.redundancy()))
+        .or_else(|| has_evicted_owners.then(refill))
         .or_else(|| plan.and_then(|plan| grace(view, plan)))
 }
 

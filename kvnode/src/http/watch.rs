@@ -34,7 +34,7 @@ use super::values::text_or_base64;
 use super::watchdog::OpenRequest;
 use super::writes::require_level;
 use crate::router::{Consistency, RequestOptions};
-use crate::watch::{Interest, Notice, Position, WatchError, Watching};
+use crate::watch::{Interest, Notice, Position, WatchError, Watching, encode_anchor};
 
 /// Longest token in a body: one of 4096 partitions has some 50 KiB at the most.
 const TOKEN_BYTES_MAX: usize = 64 << 10;
@@ -273,11 +273,18 @@ impl Telling {
                 let text = text(EventKind::Progress, &Progress { token: (*token).to_owned() });
                 Some(format!("id: {token}\n{text}").into())
             }
-            Notice::Event { partition, event } => self.about(partition, &event).await,
+            Notice::Event { partition, event, anchor } => {
+                self.about(partition, &event, anchor.map(|it| encode_anchor(partition, it))).await
+            }
         }
     }
 
-    async fn about(&self, partition: PartitionId, event: &KeyEvent) -> Option<Bytes> {
+    async fn about(
+        &self,
+        partition: PartitionId,
+        event: &KeyEvent,
+        anchor: Option<String>,
+    ) -> Option<Bytes> {
         let kind = match event.change {
             Change::Put => EventKind::Put,
             Change::Deleted => EventKind::Delete,
@@ -291,7 +298,7 @@ impl Telling {
         };
         let (key, key_b64) = text_or_base64(&event.key);
         let (partition, version) = (partition.get(), event.version.get());
-        let change = KeyChange { key, key_b64, partition, version, value, value_b64 };
+        let change = KeyChange { key, key_b64, partition, version, value, value_b64, anchor };
         Some(text(kind, &change).into())
     }
 

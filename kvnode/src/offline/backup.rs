@@ -133,7 +133,7 @@ fn open(directories: &[PathBuf]) -> Result<Vec<StoppedStore>, Error> {
             (false, _) => return Err(Error::NotADataDirectory(directory.clone())),
             (true, false) => {
                 warn(&format!(
-                    "{} is left out, because db/CURRENT is missing",
+                    "{} is left out, because it has no file db/MANIFEST-*",
                     directory.display()
                 ));
                 continue;

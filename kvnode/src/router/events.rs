@@ -219,7 +219,7 @@ impl LocalStore {
                         if events.len() < EVENTS_AT_ONCE_MAX { applied } else { cursor.seen };
                     found.news.push(PartitionNews { partition, events, through, seen });
                     if self.has_level(Level::EIGHTH) {
-                        found.anchors.push((partition, anchor));
+                        found.anchors.insert(partition, anchor);
                     }
                 }
                 Ok(Told::Gone) => found.gone.push(partition),

@@ -3,7 +3,7 @@
 //! Both enums are stored on the wire by position: new kinds are added at the end. A node that does
 //! not know a kind refuses that one request as malformed and goes on.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvapi::Consistency;
@@ -202,7 +202,7 @@ pub enum PeerAnswer {
     /// The partition keeps its events. Since feature level 8.
     Kept(Kept),
     /// What happened, with [`EventsFound::anchors`]. Since feature level 8.
-    AnchoredEvents(EventsFound, Vec<(PartitionId, Anchor)>),
+    AnchoredEvents(EventsFound, BTreeMap<PartitionId, Anchor>),
 }
 
 /// Who a node is.
@@ -391,7 +391,7 @@ impl PeerAnswer {
                     24 * listed.elsewhere.len() + listed.records.iter().map(record).sum::<usize>()
                 }
                 Self::Events(found) => found.size(),
-                Self::AnchoredEvents(found, anchors) => found.size() + size_of_val(&anchors[..]),
+                Self::AnchoredEvents(found, anchors) => found.size() + 28 * anchors.len(),
                 Self::Kept(kept) => kept.log.as_ref().map_or(0, |it| size_of_val(&it.tenures[..])),
                 Self::HotKeys(keys) => keys.size(),
                 Self::RateShares(shares) => rates_size(shares),

@@ -103,9 +103,10 @@ impl Shared {
             let Some(feed) = state.feeds.get(&partition) else { continue };
             let events = news.events.into_iter().filter(|event| event.version > feed.through);
             let events: Vec<_> = events.map(Arc::new).collect();
+            let anchor = found.anchors.get(&partition).copied();
             let readers = state.readers.values().filter(|(scope, _)| scope.has(partition));
             for (scope, reader) in readers {
-                reader.tell(partition, &events, || state.position(*scope).encode().into());
+                reader.tell(partition, &events, anchor, || state.position(*scope).encode().into());
             }
             if let Some(feed) = state.feeds.get_mut(&partition) {
                 feed.through = feed.through.max(news.through);

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
+use kvcore::outline::Anchor;
 use kvcore::{LogIndex, Version};
 use placement::{NodeId, PartitionId, key_tag};
 use thiserror::Error;
@@ -27,7 +28,7 @@ use anchors::Anchored;
 use token::History;
 
 pub use reader::{Interest, Notice};
-pub use token::Position;
+pub use token::{Position, encode_anchor};
 
 use reader::Reader;
 
@@ -449,7 +450,10 @@ impl Watching {
             if !found.gone.is_empty() {
                 return false;
             }
-            found.news.into_iter().for_each(|news| self.note_earlier(news));
+            for news in found.news {
+                let anchor = found.anchors.get(&news.partition).copied();
+                self.note_earlier(news, anchor);
+            }
             for earlier in &mut self.earlier {
                 let is_elsewhere = found.elsewhere.contains(&earlier.cursor.partition);
                 earlier.failures += usize::from(is_elsewhere);
@@ -458,7 +462,7 @@ impl Watching {
         true
     }
 
-    fn note_earlier(&mut self, news: PartitionNews) {
+    fn note_earlier(&mut self, news: PartitionNews, anchor: Option<Anchor>) {
         let PartitionNews { partition, events, through, seen: _ } = news;
         let place = self.earlier.iter().position(|it| it.cursor.partition == partition);
         let Some(place) = place else { return };
@@ -468,7 +472,11 @@ impl Watching {
         let is_read = cursor.after >= until;
         let reader = &self.reader;
         let wanted = events.into_iter().filter(|it| it.version <= until && reader.wants(it));
-        self.ready.extend(wanted.map(|event| Notice::Event { partition, event: Arc::new(event) }));
+        self.ready.extend(wanted.map(|event| Notice::Event {
+            partition,
+            event: Arc::new(event),
+            anchor,
+        }));
         if is_read {
             self.earlier.swap_remove(place);
         }

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use kvcore::Version;
+use kvcore::outline::Anchor;
 use kvcore::partition::{Change, KeyEvent};
 use placement::PartitionId;
 use tokio::sync::Notify;
@@ -23,6 +24,8 @@ pub enum Notice {
         partition: PartitionId,
         /// What happened.
         event: Arc<KeyEvent>,
+        /// A log entry that is at least as new. Since feature level 8.
+        anchor: Option<Anchor>,
     },
     /// The token with which to go on after all that was told.
     Progress(Arc<str>),
@@ -88,6 +91,7 @@ impl Reader {
         &self,
         partition: PartitionId,
         events: &[Arc<KeyEvent>],
+        anchor: Option<Anchor>,
         token: impl FnOnce() -> Arc<str>,
     ) {
         let mut waiting = self.waiting();
@@ -109,7 +113,7 @@ impl Reader {
         } else {
             waiting.bytes += bytes;
             waiting.has_news = true;
-            let notices = news.into_iter().map(|event| Notice::Event { partition, event });
+            let notices = news.into_iter().map(|event| Notice::Event { partition, event, anchor });
             waiting.notices.extend(notices);
         }
         drop(waiting);
@@ -188,7 +192,9 @@ mod tests {
         let partition = PartitionId::new(0);
         let long = [7; 4000];
         for version in 1..1000 {
-            reader.tell(partition, &[event(version, &long)], || (version - 1).to_string().into());
+            reader.tell(partition, &[event(version, &long)], None, || {
+                (version - 1).to_string().into()
+            });
         }
         assert!(reader.waiting().is_over);
         let (mut last, mut token) = (0, None);
@@ -208,9 +214,9 @@ mod tests {
         let interest = Interest { prefix: "a".into(), all: false };
         let reader = Reader::new(interest, BTreeMap::from([(partition, Version(5))]));
         let events = [event(5, b"a5"), event(6, b"b6"), event(7, b"a7")];
-        reader.tell(partition, &events, || "".into());
+        reader.tell(partition, &events, None, || "".into());
         let told = reader.next().await;
-        assert_eq!(told, Some(Notice::Event { partition, event: event(7, b"a7") }));
+        assert_eq!(told, Some(Notice::Event { partition, event: event(7, b"a7"), anchor: None }));
     }
 
     #[test]

@@ -66,27 +66,25 @@ impl Position {
         if !self.anchors.is_empty() {
             put(&mut bytes, self.anchors.len() as u64);
         }
-        for (partition, Anchor { position, mark }) in &self.anchors {
-            for number in [partition.get().into(), position.index.get(), position.term.get(), *mark]
-            {
-                put(&mut bytes, number);
-            }
-        }
+        self.anchors
+            .iter()
+            .for_each(|&(partition, anchor)| put_anchor(&mut bytes, partition, anchor));
         self.versions.iter().for_each(|version| put(&mut bytes, version.get()));
-        let sum = xxh3_64(&bytes).to_le_bytes();
-        bytes.extend(&sum[..SUM_BYTES]);
-        URL_SAFE_NO_PAD.encode(bytes)
+        seal(bytes)
     }
 
-    /// Reads a token; none if it is not one.
+    /// Reads a token, which may be followed by a dot and the anchor of a later event; none if either is invalid.
     #[must_use]
-    pub fn decode(token: &str) -> Option<Self> {
-        let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
-        let (body, sum) = bytes.split_at_checked(bytes.len().checked_sub(SUM_BYTES)?)?;
-        if xxh3_64(body).to_le_bytes()[..SUM_BYTES] != *sum {
-            return None;
-        }
-        let (format, body) = body.split_first()?;
+    pub fn decode(text: &str) -> Option<Self> {
+        let Some((token, anchor)) = text.split_once('.') else { return Self::decode_token(text) };
+        let mut position = Self::decode_token(token)?;
+        position.anchors.push(take_anchor(&mut &unseal(anchor)?[..])?);
+        Some(position)
+    }
+
+    fn decode_token(token: &str) -> Option<Self> {
+        let bytes = unseal(token)?;
+        let (format, body) = bytes.split_first()?;
         let (cluster, mut body) = body.split_first_chunk()?;
         let cluster = u64::from_le_bytes(*cluster);
         let recoveries = take(&mut body)?;
@@ -102,6 +100,32 @@ impl Position {
             versions.push(Version(take(&mut body)?));
         }
         Some(Self { history: History { cluster, recoveries }, first, versions, anchors })
+    }
+}
+
+/// The anchor of an event. It covers the events after the last token, which follows them only a moment later.
+#[must_use]
+pub fn encode_anchor(partition: PartitionId, anchor: Anchor) -> String {
+    let mut bytes = Vec::new();
+    put_anchor(&mut bytes, partition, anchor);
+    seal(bytes)
+}
+
+fn seal(mut bytes: Vec<u8>) -> String {
+    let sum = xxh3_64(&bytes).to_le_bytes();
+    bytes.extend(&sum[..SUM_BYTES]);
+    URL_SAFE_NO_PAD.encode(bytes)
+}
+
+fn unseal(text: &str) -> Option<Vec<u8>> {
+    let mut bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+    let sum = bytes.split_off(bytes.len().checked_sub(SUM_BYTES)?);
+    (xxh3_64(&bytes).to_le_bytes()[..SUM_BYTES] == *sum).then_some(bytes)
+}
+
+fn put_anchor(bytes: &mut Vec<u8>, partition: PartitionId, Anchor { position, mark }: Anchor) {
+    for number in [partition.get().into(), position.index.get(), position.term.get(), mark] {
+        put(bytes, number);
     }
 }
 
@@ -153,6 +177,10 @@ mod tests {
         assert_eq!(Position::decode(&position.encode()).as_ref(), Some(&position));
         let entry = LogPosition { index: LogIndex(300), term: Term(4) };
         position.anchors.push((first, Anchor { position: entry, mark: u64::MAX }));
+        let anchor = encode_anchor(first, position.anchors[0].1);
+        let plain = Position { anchors: Vec::new(), ..position.clone() }.encode();
+        assert_eq!(Position::decode(&format!("{plain}.{anchor}")).as_ref(), Some(&position));
+        assert_eq!(Position::decode(&format!("{plain}.{}", &anchor[1..])), None);
         let token = position.encode();
         assert_eq!(Position::decode(&token), Some(position));
         for broken in [&token[1..], &token[..token.len() - 1], &token.replace('A', "B"), "", "x"] {

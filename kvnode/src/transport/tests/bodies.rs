@@ -223,7 +223,7 @@ fn the_bytes_of_anchors_do_not_change() {
         last: LogPosition { index: LogIndex(5), term: Term(2) },
         tenures: vec![Tenure { first: LogIndex(3), term: Term(2), mark: 7 }],
     };
-    let anchors = vec![(PartitionId::new(9), log.anchor())];
+    let anchors = [(PartitionId::new(9), log.anchor())].into();
     let golden = concat!(
         "17000000",
         "000000000000000000000000000000000000000000000000", // no news, none gone, none elsewhere

@@ -39,6 +39,8 @@ class Watcher:
     _text: bytes = b""
     # The newest version seen of each partition since the newest token: after an interruption, events come again.
     _seen: dict[int, int] = field(default_factory=dict)
+    # Of the last of those events: by it, the cluster can tell whether it has lost them.
+    _anchor: str | None = None
     # Events, and the tokens between them.
     _ready: deque[Event | str] = field(default_factory=deque)
     _listing: Listing | None = None
@@ -85,7 +87,10 @@ class Watcher:
         """Asks a node for what has happened since the token."""
         node = self.nodes.choose(self._failed)
         query = f"prefix_b64={to_base64(as_bytes(self.prefix))}&values={str(self.values).lower()}"
-        request = Request("POST", f"/v1/watch?{query}", body=as_bytes(self._newest_token or ""))
+        token = self._newest_token or ""
+        if token and self._anchor:
+            token = f"{token.partition('.')[0]}.{self._anchor}"
+        request = Request("POST", f"/v1/watch?{query}", body=as_bytes(token))
         seconds = max(ATTEMPT_SECONDS, self.timeout / 2)
         request = bound(self._pinned(request), seconds, self.timeout)
         reply: Stream | Answer | Failure = yield Listen(node, request, seconds, SILENCE_SECONDS)
@@ -101,6 +106,7 @@ class Watcher:
         if problem.code == "token-too-old":
             self._newest_token = problem.token
             self._seen.clear()
+            self._anchor = None
             self._ready.append(Event("restart", b"", 0))
             self._listing = Listing(self.prefix, keys_only=not self.values)
             return
@@ -151,12 +157,14 @@ class Watcher:
         if kind == "progress":
             self._newest_token = json.loads(fields["data"])["token"]
             self._seen.clear()
+            self._anchor = None
             self._ready.append(self._newest_token)
         elif is_event(kind):
             change = json.loads(fields["data"])
             partition, version = change["partition"], change["version"]
             if version > self._seen.get(partition, 0):
                 self._seen[partition] = version
+                self._anchor = change.get("anchor")
                 key, value = bytes_in(change, "key"), bytes_in(change, "value")
                 self._ready.append(Event(kind, key or b"", version, value))
 
