@@ -7,7 +7,9 @@ use raft::eraftpb::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::replica::Replica;
+use super::leadership::Leadership;
+use super::propose::Proposer;
+use super::raft_group::RaftGroup;
 use super::turn::Turn;
 use crate::codec;
 use crate::configuration::{Configuration, Member};
@@ -35,7 +37,7 @@ pub(crate) enum ConfigurationChange {
 
 /// An entry that the voters who stay have to acknowledge before others lose their vote.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RollCall {
+struct RollCall {
     term: Term,
     index: LogIndex,
     since: Time,
@@ -53,96 +55,107 @@ pub(crate) struct ChangeContext {
     revision: Revision,
 }
 
-impl<R> Replica<R> {
+/// A leader's changes of its configuration.
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    /// Whether voters who stay still live, before others lose their vote.
+    roll_call: Option<RollCall>,
+}
+
+impl Changes {
     /// Proposes a change of the configuration, made under a view of this revision, if this leader
     /// may and the configuration allows it now.
-    pub fn propose_change(
-        &mut self,
+    pub fn propose<R>(
+        &self,
+        raft: &mut RaftGroup,
+        leadership: &Leadership<R>,
+        proposer: &mut Proposer<R>,
         change: &ConfigurationChange,
         revision: Revision,
         turn: &Turn<'_, R>,
     ) {
-        let may = self.is_leader()
-            && self.may_serve(turn)
-            && self.fits(change)
-            && !self.raw.raft.has_pending_conf()
-            && !self.leadership.is_transferring();
+        let may = raft.is_leader()
+            && raft.may_serve(turn)
+            && fits(raft, change)
+            && !raft.raw.raft.has_pending_conf()
+            && !leadership.is_transferring();
         if !may {
             return;
         }
         let mut context = ChangeContext { added: Vec::new(), revision };
-        let mut raft = to_raft(change, turn.faults.learner_counts());
+        let mut entry = to_raft(change, turn.faults.learner_counts());
         if let ConfigurationChange::AddLearner(member) = change {
             context.added.push(*member);
         }
-        raft.context = codec::encode(&context).into();
-        if self.raw.propose_conf_change(Vec::new(), raft).is_ok() {
-            self.note_proposal(vec![None], turn.now);
+        entry.context = codec::encode(&context).into();
+        if raft.raw.propose_conf_change(Vec::new(), entry).is_ok() {
+            proposer.note_proposal(raft, vec![None], turn.now);
         }
     }
 
     /// Whether each of these replicas has just acknowledged a new entry; asks them to if they have not.
     ///
     /// A group with fewer voters may need one of them that has died since its last sign of life.
-    pub fn have_just_answered(&mut self, voters: &[ReplicaId], turn: &Turn<'_, R>) -> bool {
-        let term = self.term();
+    pub fn have_just_answered<R>(
+        &mut self,
+        raft: &mut RaftGroup,
+        proposer: &mut Proposer<R>,
+        voters: &[ReplicaId],
+        turn: &Turn<'_, R>,
+    ) -> bool {
+        let term = raft.term();
         let is_open =
             |call: &RollCall| call.term == term && turn.now.since(call.since) < ROLL_CALL_MAX;
         if let Some(call) = self.roll_call.filter(is_open) {
-            let prs = self.raw.raft.prs();
+            let prs = raft.raw.raft.prs();
             let matched = |id: &ReplicaId| prs.get(id.get()).map_or(0, |progress| progress.matched);
             let all = voters.iter().all(|id| matched(id) >= call.index.get());
             self.roll_call = self.roll_call.filter(|_| !all);
             return all;
         }
-        if self.is_leader() && self.raw.propose(Vec::new(), Vec::new()).is_ok() {
-            self.note_proposal(vec![None], turn.now);
-            let index = LogIndex(self.raw.raft.raft_log.last_index());
+        if raft.is_leader() && raft.raw.propose(Vec::new(), Vec::new()).is_ok() {
+            proposer.note_proposal(raft, vec![None], turn.now);
+            let index = LogIndex(raft.raw.raft.raft_log.last_index());
             self.roll_call = Some(RollCall { term, index, since: turn.now });
         }
         false
     }
+}
 
-    fn fits(&self, change: &ConfigurationChange) -> bool {
-        let now = self.configuration();
-        match change {
-            ConfigurationChange::AddLearner(member) => {
-                !now.is_joint() && !now.contains(member.replica)
-            }
-            ConfigurationChange::Swap { promote, demote } => {
-                !now.is_joint()
-                    && promote.len() + demote.len() > 0
-                    && promote.iter().all(|id| now.learners.contains(id))
-                    && demote.iter().all(|id| now.voters.contains(id))
-                    && now.voters.len() + promote.len() > demote.len()
-            }
-            ConfigurationChange::LeaveJoint => now.is_joint(),
-            ConfigurationChange::Remove(replica) => {
-                !now.is_joint() && now.learners.contains(replica)
-            }
+fn fits(raft: &RaftGroup, change: &ConfigurationChange) -> bool {
+    let now = raft.configuration();
+    match change {
+        ConfigurationChange::AddLearner(member) => !now.is_joint() && !now.contains(member.replica),
+        ConfigurationChange::Swap { promote, demote } => {
+            !now.is_joint()
+                && promote.len() + demote.len() > 0
+                && promote.iter().all(|id| now.learners.contains(id))
+                && demote.iter().all(|id| now.voters.contains(id))
+                && now.voters.len() + promote.len() > demote.len()
         }
+        ConfigurationChange::LeaveJoint => now.is_joint(),
+        ConfigurationChange::Remove(replica) => !now.is_joint() && now.learners.contains(replica),
     }
+}
 
-    /// Takes over a configuration that raft-rs has applied.
-    pub fn configuration_changed(
-        &mut self,
-        state: &ConfState,
-        context: &ChangeContext,
-        index: LogIndex,
-    ) {
-        assert!(!state.get_voters().is_empty(), "a group always has voters");
-        let log = self.raw.mut_store();
-        let before = &log.record.configuration;
-        let known: Vec<Member> = before.members.iter().chain(&context.added).copied().collect();
-        let revision = before.revision.max(context.revision);
-        log.record.configuration = Configuration {
-            changed_at: index,
-            revision,
-            ..Configuration::from_conf_state(state, &known)
-        };
-        self.record_dirty = true;
-        self.end_lease();
-    }
+/// Takes over a configuration that raft-rs has applied.
+pub(super) fn configuration_changed(
+    raft: &mut RaftGroup,
+    state: &ConfState,
+    context: &ChangeContext,
+    index: LogIndex,
+) {
+    assert!(!state.get_voters().is_empty(), "a group always has voters");
+    let log = raft.raw.mut_store();
+    let before = &log.record.configuration;
+    let known: Vec<Member> = before.members.iter().chain(&context.added).copied().collect();
+    let revision = before.revision.max(context.revision);
+    log.record.configuration = Configuration {
+        changed_at: index,
+        revision,
+        ..Configuration::from_conf_state(state, &known)
+    };
+    raft.record_dirty = true;
 }
 
 fn to_raft(change: &ConfigurationChange, learner_counts: bool) -> ConfChangeV2 {

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::propose::Work;
-use super::replica::Replica;
+use super::propose::{Proposer, Work};
+use super::raft_group::RaftGroup;
 use super::turn::Turn;
 use crate::event::Effect;
 use crate::partition::Command;
@@ -80,53 +80,45 @@ impl Expiry {
     }
 }
 
-impl<R> Replica<R> {
+impl Expiry {
     /// Whether something has expired that this leader is not removing yet.
-    pub fn has_expired(&self, turn: &Turn<'_, R>) -> bool {
-        let state = self.log().progress.state;
-        if !state.has_endings() || !self.is_leader() || !self.may_serve(turn) {
+    pub fn has_expired<R>(&self, raft: &RaftGroup, turn: &Turn<'_, R>) -> bool {
+        let state = raft.log().progress.state;
+        if !state.has_endings() || !raft.is_leader() || !raft.may_serve(turn) {
             return false;
         }
-        self.expiry.is_due(self.partition_ms(turn), turn.now)
+        self.is_due(raft.partition_ms(turn), turn.now)
     }
 
     /// Whether what has expired here is removed later than it should be.
-    pub fn is_late_to_remove(&self, turn: &Turn<'_, R>) -> bool {
-        self.expiry.is_late(self.partition_ms(turn))
+    pub fn is_late_to_remove<R>(&self, raft: &RaftGroup, turn: &Turn<'_, R>) -> bool {
+        self.is_late(raft.partition_ms(turn))
     }
 
     /// Has the shell look for what has expired.
-    pub fn look_for_expired(&mut self, turn: &mut Turn<'_, R>) {
-        self.expiry.look(turn.now);
-        let (group, generation) = (self.group, self.log().record.generation);
-        let (from_ms, through_ms) = (self.expiry.removed_ms, self.partition_ms(turn));
+    pub fn start_search<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        self.look(turn.now);
+        let (group, generation) = (raft.group, raft.log().record.generation);
+        let (from_ms, through_ms) = (self.removed_ms, raft.partition_ms(turn));
         turn.effects.push(Effect::FindExpired { group, generation, from_ms, through_ms });
     }
 
     /// The shell has found these rows, and says when the next thing expires.
-    pub fn expired_found(&mut self, due: Vec<Bytes>, next_ms: u64, turn: &mut Turn<'_, R>) {
+    pub fn found<R>(
+        &mut self,
+        raft: &RaftGroup,
+        proposer: &mut Proposer<R>,
+        due: Vec<Bytes>,
+        next_ms: u64,
+        turn: &mut Turn<'_, R>,
+    ) {
         let Some(last) = due.last().and_then(Due::parse) else {
-            self.expiry.nothing_before(next_ms);
+            self.nothing_before(next_ms);
             return;
         };
-        if self.is_leader() {
-            self.expiry.found_ms = last.at_ms;
-            self.submit(Work::Partition(Command::Expire { due }), None, turn);
-        }
-    }
-
-    /// What time it is for the partition: never earlier than its log says, even if clocks were set back.
-    pub(super) fn partition_ms(&self, turn: &Turn<'_, R>) -> u64 {
-        self.clock_ms(turn).unwrap_or(0).max(self.log().progress.state.clock_ms)
-    }
-
-    /// Tells readers what time it is for the partition. While that is not known, they get the latest that it can be: they
-    /// ask for an entry with the time before they say that a value has expired.
-    pub fn show_clock(&self, turn: &Turn<'_, R>) {
-        let state = self.log().progress.state;
-        if state.has_endings() {
-            let clock_ms = self.clock_ms(turn).unwrap_or_else(|| turn.clocks.latest_ms(turn.now));
-            self.gate.note_clock(clock_ms.max(state.clock_ms), turn.now);
+        if raft.is_leader() {
+            self.found_ms = last.at_ms;
+            proposer.submit(raft, Work::Partition(Command::Expire { due }), None, turn);
         }
     }
 }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 use raft::eraftpb::{Message, MessageType};
 
-use super::replica::Replica;
+use super::raft_group::RaftGroup;
 use crate::configuration::Configuration;
 use crate::ids::{LogIndex, ReplicaId, Term};
 use crate::message::GroupHeartbeat;
@@ -51,7 +51,7 @@ impl Freshness {
     }
 
     /// Puts times into a heartbeat or its answer.
-    fn stamp(&self, message: &mut Message, last_index: u64, now: Time) {
+    pub fn stamp(&self, message: &mut Message, last_index: u64, now: Time) {
         let to = ReplicaId(message.to);
         match message.get_msg_type() {
             MessageType::MsgHeartbeat => {
@@ -172,47 +172,42 @@ impl Beat {
     }
 }
 
-impl<R> Replica<R> {
-    /// Puts times into a message that leaves.
-    pub fn stamp(&self, message: &mut Message, now: Time) {
-        self.freshness.stamp(message, self.raw.raft.raft_log.last_index(), now);
-    }
-
+impl Freshness {
     /// What this replica knows as a leader of its own age; at every tick, since a sole voter hears nobody.
-    pub fn note_led(&mut self, now: Time) {
-        if !self.is_leader() {
+    pub fn note_led(&mut self, raft: &RaftGroup, now: Time) {
+        if !raft.is_leader() {
             return;
         }
-        self.freshness.begin(self.term());
-        let led_at = self.freshness.led_at(self.id, &self.log().record.configuration, now);
+        self.begin(raft.term());
+        let led_at = self.led_at(raft.id, &raft.log().record.configuration, now);
         if led_at > Time::ZERO {
-            let last = LogIndex(self.raw.raft.raft_log.last_index());
-            self.freshness.prove(led_at, last);
+            let last = LogIndex(raft.raw.raft.raft_log.last_index());
+            self.prove(led_at, last);
         }
     }
 
     /// Takes the times of a message that raft-rs has taken.
-    pub fn note_beat(&mut self, beat: &Beat, now: Time) {
-        if beat.term != self.term() {
+    pub fn note_beat(&mut self, raft: &RaftGroup, beat: &Beat, now: Time) {
+        if beat.term != raft.term() {
             return;
         }
-        if !beat.is_answer && self.raw.raft.leader_id == beat.from.get() {
-            self.freshness.heartbeat(beat, now);
-        } else if beat.is_answer && self.is_leader() {
-            self.freshness.begin(beat.term);
-            let configuration = &self.raw.store().record.configuration;
-            self.freshness.answer(beat, self.id, configuration, now);
+        if !beat.is_answer && raft.raw.raft.leader_id == beat.from.get() {
+            self.heartbeat(beat, now);
+        } else if beat.is_answer && raft.is_leader() {
+            self.begin(beat.term);
+            let configuration = &raft.raw.store().record.configuration;
+            self.answer(beat, raft.id, configuration, now);
         }
     }
 
     /// Tells readers how new the state that they see now is, if they may see any.
-    pub fn show_complete(&mut self) {
-        if self.is_damaged() || self.is_set_aside() {
+    pub fn show_complete(&mut self, raft: &RaftGroup) {
+        if raft.is_damaged() || raft.is_set_aside() {
             return;
         }
-        let applied = self.log().progress.applied.index;
-        if let Some((at, _)) = self.freshness.proven.take_if(|(_, last)| *last <= applied) {
-            self.gate.note_complete(at);
+        let applied = raft.log().progress.applied.index;
+        if let Some((at, _)) = self.proven.take_if(|(_, last)| *last <= applied) {
+            raft.gate.note_complete(at);
         }
     }
 }

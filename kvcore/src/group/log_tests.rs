@@ -2,8 +2,8 @@ use bytes::Bytes;
 use raft::eraftpb::Entry;
 use raft::{GetEntriesContext, Storage};
 
+use super::birth::{BIRTH, Birth};
 use super::log::GroupLog;
-use super::replica::{BIRTH, Birth};
 use crate::configuration::Configuration;
 use crate::ids::{Generation, LogIndex, LogPosition, ReplicaId, Term};
 

@@ -3,41 +3,43 @@
 //! Within a turn: events are handed to raft-rs, then [`Replica::drive`] takes what raft-rs wants
 //! done until there is nothing left. Nothing calls into raft-rs between `ready` and `advance`.
 
+mod birth;
 mod change;
-mod copies;
-mod damage;
-mod drive;
-mod events;
 mod expiry;
+mod fetch;
 mod freshness;
 mod heartbeats;
-mod incoming;
 mod leadership;
 mod learner_mail;
 mod log;
-mod observed;
-mod offer;
+mod machine;
 mod plausible;
 mod prefetch;
 mod prefix;
+mod proposals;
 mod propose;
+mod raft_group;
 mod reads;
 mod replica;
+mod retention;
 mod rows;
+mod snapshot;
 mod summary;
 mod throttle;
-mod truncate;
 mod turn;
-mod upkeep;
 mod verify;
 
+pub(crate) use birth::{BIRTH, Birth};
 pub(crate) use change::ConfigurationChange;
-pub use copies::CopyState;
 pub use expiry::DUE_ROWS_MAX;
 pub(crate) use heartbeats::Heartbeats;
+pub(crate) use leadership::successor;
 pub(crate) use learner_mail::LearnerMail;
+pub(crate) use machine::Machine;
 pub(crate) use propose::Work;
-pub(crate) use replica::{BIRTH, Birth, Machine, Origin, RANK_MAX, Replica};
+pub(crate) use raft_group::{Origin, RANK_MAX};
+pub(crate) use replica::Replica;
+pub use snapshot::CopyState;
 pub use summary::{GroupSummary, Role};
 pub(crate) use turn::{Rooms, Turn};
 pub use verify::Difference;

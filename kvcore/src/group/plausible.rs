@@ -9,8 +9,8 @@ use raft::StateRole;
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, EntryType, Message, MessageType, Snapshot};
 
 use super::change::ChangeContext;
-use super::incoming::cluster_snapshot;
-use super::replica::{Machine, Replica};
+use super::raft_group::RaftGroup;
+use super::snapshot::cluster_snapshot;
 use crate::cluster::ClusterCommand;
 use crate::codec;
 use crate::ids::{COUNTER_MAX, ReplicaId};
@@ -23,117 +23,109 @@ const TERMS_AHEAD_MAX: u64 = 1 << 32;
 /// The longest change of a configuration: it names a handful of replicas. Protobuf's decoder recurses for what it skips.
 const CHANGE_BYTES_MAX: usize = 2 << 10;
 
-impl<R> Replica<R> {
-    /// Whether a node may send messages of a replica: nobody else is known to have it.
-    pub fn may_speak_for(&self, node: NodeId, replica: ReplicaId) -> bool {
-        self.configuration().node_of(replica).is_none_or(|known| known == node)
+/// Whether a message could come from a replica on this node.
+///
+/// # Errors
+/// Why it could not.
+pub(super) fn check_message(
+    raft: &RaftGroup,
+    is_log_proven: bool,
+    from: NodeId,
+    message: &Message,
+) -> Result<(), Implausible> {
+    let (inner, kind) = (&raft.raw.raft, message.get_msg_type());
+    let sender = ReplicaId(message.from);
+    if !raft.may_speak_for(from, sender) {
+        return Err(Implausible::OtherNode(sender));
     }
-
-    /// Whether a message could come from a replica on this node.
-    ///
-    /// # Errors
-    /// Why it could not.
-    pub(super) fn check_message(&self, from: NodeId, message: &Message) -> Result<(), Implausible> {
-        let (raft, kind) = (&self.raw.raft, message.get_msg_type());
-        let sender = ReplicaId(message.from);
-        if !self.may_speak_for(from, sender) {
-            return Err(Implausible::OtherNode(sender));
-        }
-        let Message { term, index, commit, reject_hint, request_snapshot, .. } = *message;
-        let numbers = [term, index, commit, reject_hint, request_snapshot];
-        let is_ahead = term > raft.term.saturating_add(TERMS_AHEAD_MAX);
-        // raft-rs takes a message without a term for one of its own.
-        if term == 0 || is_ahead || numbers.iter().any(|number| *number >= COUNTER_MAX) {
-            return Err(Implausible::Number);
-        }
-        // raft-rs takes what its log does not have for an entry of term 0.
-        let is_nowhere = |index: u64, term: u64| term == 0 && index > raft.raft_log.last_index();
-        match kind {
-            MessageType::MsgAppend if is_nowhere(index, message.log_term) => {
-                Err(Implausible::Number)
-            }
-            // Each group begins with a snapshot: none has entries that follow nothing.
-            MessageType::MsgAppend if index == 0 && !message.entries.is_empty() => {
-                Err(Implausible::Entries)
-            }
-            MessageType::MsgAppend => self.check_entries(message),
-            MessageType::MsgAppendResponse => {
-                let is_ours = raft.state == StateRole::Leader && raft.term == term;
-                let is_unsent = !message.reject && index > raft.raft_log.last_index();
-                if is_ours && is_unsent { Err(Implausible::Unsent(index)) } else { Ok(()) }
-            }
-            MessageType::MsgSnapshot => {
-                let metadata = message.get_snapshot().get_metadata();
-                let is_other = metadata.index == raft.raft_log.committed
-                    && !raft.raft_log.match_term(metadata.index, metadata.term);
-                if is_nowhere(metadata.index, metadata.term) || is_other {
-                    return Err(Implausible::Number);
-                }
-                let is_in_range = metadata.index < COUNTER_MAX && metadata.term <= term;
-                if !is_in_range || !is_sound(metadata.get_conf_state()) {
-                    return Err(Implausible::Configuration);
-                }
-                match self.can_go_on_from(message.get_snapshot()) {
-                    true => Ok(()),
-                    false => Err(Implausible::Snapshot),
-                }
-            }
-            MessageType::MsgHeartbeat if self.is_log_proven && self.is_counted_on(message) => {
-                Err(Implausible::Unheard(commit))
-            }
-            MessageType::MsgHeartbeat
-            | MessageType::MsgHeartbeatResponse
-            | MessageType::MsgRequestVote
-            | MessageType::MsgRequestVoteResponse
-            | MessageType::MsgRequestPreVote
-            | MessageType::MsgRequestPreVoteResponse
-            | MessageType::MsgTimeoutNow => Ok(()),
-            _ => Err(Implausible::Kind(kind)),
-        }
+    let Message { term, index, commit, reject_hint, request_snapshot, .. } = *message;
+    let numbers = [term, index, commit, reject_hint, request_snapshot];
+    let is_ahead = term > inner.term.saturating_add(TERMS_AHEAD_MAX);
+    // raft-rs takes a message without a term for one of its own.
+    if term == 0 || is_ahead || numbers.iter().any(|number| *number >= COUNTER_MAX) {
+        return Err(Implausible::Number);
     }
-
-    fn check_entries(&self, message: &Message) -> Result<(), Implausible> {
-        let (mut index, mut term) = (message.index, message.log_term);
-        for entry in &message.entries {
-            if entry.index != index + 1 || entry.term < term || entry.term > message.term {
-                return Err(Implausible::Entries);
-            }
-            if !self.can_apply(entry) {
-                return Err(Implausible::Undecodable(entry.index));
-            }
-            (index, term) = (entry.index, entry.term);
+    // raft-rs takes what its log does not have for an entry of term 0.
+    let is_nowhere = |index: u64, term: u64| term == 0 && index > inner.raft_log.last_index();
+    match kind {
+        MessageType::MsgAppend if is_nowhere(index, message.log_term) => Err(Implausible::Number),
+        // Each group begins with a snapshot: none has entries that follow nothing.
+        MessageType::MsgAppend if index == 0 && !message.entries.is_empty() => {
+            Err(Implausible::Entries)
         }
-        Ok(())
+        MessageType::MsgAppend => check_entries(raft, message),
+        MessageType::MsgAppendResponse => {
+            let is_ours = inner.state == StateRole::Leader && inner.term == term;
+            let is_unsent = !message.reject && index > inner.raft_log.last_index();
+            if is_ours && is_unsent { Err(Implausible::Unsent(index)) } else { Ok(()) }
+        }
+        MessageType::MsgSnapshot => {
+            let metadata = message.get_snapshot().get_metadata();
+            let is_other = metadata.index == inner.raft_log.committed
+                && !inner.raft_log.match_term(metadata.index, metadata.term);
+            if is_nowhere(metadata.index, metadata.term) || is_other {
+                return Err(Implausible::Number);
+            }
+            let is_in_range = metadata.index < COUNTER_MAX && metadata.term <= term;
+            if !is_in_range || !is_sound(metadata.get_conf_state()) {
+                return Err(Implausible::Configuration);
+            }
+            match can_go_on_from(raft, message.get_snapshot()) {
+                true => Ok(()),
+                false => Err(Implausible::Snapshot),
+            }
+        }
+        MessageType::MsgHeartbeat if is_log_proven && raft.is_counted_on(message) => {
+            Err(Implausible::Unheard(commit))
+        }
+        MessageType::MsgHeartbeat
+        | MessageType::MsgHeartbeatResponse
+        | MessageType::MsgRequestVote
+        | MessageType::MsgRequestVoteResponse
+        | MessageType::MsgRequestPreVote
+        | MessageType::MsgRequestPreVoteResponse
+        | MessageType::MsgTimeoutNow => Ok(()),
+        _ => Err(Implausible::Kind(kind)),
     }
+}
 
-    /// Whether what a snapshot carries is sound, also for the next start, when raft-rs begins with the configuration in it.
-    fn can_go_on_from(&self, snapshot: &Snapshot) -> bool {
-        let carried = match &self.machine {
-            Machine::Cluster(_) => cluster_snapshot(&snapshot.data).map(|it| it.configuration),
-            Machine::Partition { .. } => codec::decode::<SnapshotManifest>(&snapshot.data)
-                .ok()
-                .filter(|manifest| manifest.state.can_count_on())
-                .map(|manifest| manifest.configuration),
-        };
-        carried.is_some_and(|it| it.to_conf_state() == *snapshot.get_metadata().get_conf_state())
+fn check_entries(raft: &RaftGroup, message: &Message) -> Result<(), Implausible> {
+    let (mut index, mut term) = (message.index, message.log_term);
+    for entry in &message.entries {
+        if entry.index != index + 1 || entry.term < term || entry.term > message.term {
+            return Err(Implausible::Entries);
+        }
+        if !can_apply(raft, entry) {
+            return Err(Implausible::Undecodable(entry.index));
+        }
+        (index, term) = (entry.index, entry.term);
     }
+    Ok(())
+}
 
-    fn can_apply(&self, entry: &Entry) -> bool {
-        match (entry.get_entry_type(), &self.machine) {
-            (EntryType::EntryNormal, _) if entry.data.is_empty() => true,
-            (EntryType::EntryNormal, Machine::Cluster(_)) => {
-                codec::decode::<Vec<ClusterCommand>>(&entry.data).is_ok()
-            }
-            (EntryType::EntryNormal, Machine::Partition { .. }) => {
-                EntryPayload::decode_shared(&entry.data).is_ok()
-            }
-            (EntryType::EntryConfChange | EntryType::EntryConfChangeV2, _) => {
-                let mut change = ConfChangeV2::default();
-                entry.data.len() <= CHANGE_BYTES_MAX
-                    && change.merge_from_bytes(&entry.data).is_ok()
-                    && (change.context.is_empty()
-                        || codec::decode::<ChangeContext>(&change.context).is_ok())
-            }
+/// Whether what a snapshot carries is sound, also for the next start, when raft-rs begins with the configuration in it.
+fn can_go_on_from(raft: &RaftGroup, snapshot: &Snapshot) -> bool {
+    let carried = match raft.group.partition() {
+        None => cluster_snapshot(&snapshot.data).map(|it| it.configuration),
+        Some(_) => codec::decode::<SnapshotManifest>(&snapshot.data)
+            .ok()
+            .filter(|manifest| manifest.state.can_count_on())
+            .map(|manifest| manifest.configuration),
+    };
+    carried.is_some_and(|it| it.to_conf_state() == *snapshot.get_metadata().get_conf_state())
+}
+
+fn can_apply(raft: &RaftGroup, entry: &Entry) -> bool {
+    match (entry.get_entry_type(), raft.group.partition()) {
+        (EntryType::EntryNormal, _) if entry.data.is_empty() => true,
+        (EntryType::EntryNormal, None) => codec::decode::<Vec<ClusterCommand>>(&entry.data).is_ok(),
+        (EntryType::EntryNormal, Some(_)) => EntryPayload::decode_shared(&entry.data).is_ok(),
+        (EntryType::EntryConfChange | EntryType::EntryConfChangeV2, _) => {
+            let mut change = ConfChangeV2::default();
+            entry.data.len() <= CHANGE_BYTES_MAX
+                && change.merge_from_bytes(&entry.data).is_ok()
+                && (change.context.is_empty()
+                    || codec::decode::<ChangeContext>(&change.context).is_ok())
         }
     }
 }

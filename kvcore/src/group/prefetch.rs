@@ -10,12 +10,12 @@
 //! Parking costs a turn. So while misses are frequent, the shell also warms the cache for entries as they are
 //! appended, and the read overlaps with replication. Nothing depends on that.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{HashMap, HashSet, VecDeque};
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
 
-use super::replica::{Machine, Replica};
+use super::raft_group::RaftGroup;
 use super::turn::Turn;
 use crate::event::Effect;
 use crate::partition::{EntryPayload, Forecast, Need, RowKind, RowRead};
@@ -76,6 +76,49 @@ impl Prefetched {
         }
     }
 
+    /// Whether the partition waits for rows.
+    pub fn is_parked(&self) -> bool {
+        self.is_parked
+    }
+
+    /// Requests a missing row, and those that the `committed` entries will need.
+    pub fn park<R>(
+        &mut self,
+        raft: &RaftGroup,
+        missing: RowRead,
+        committed: &VecDeque<Entry>,
+        turn: &mut Turn<'_, R>,
+    ) {
+        let log = raft.log();
+        let mut forecast = Forecast::new(&log.progress.state);
+        forecast.rows.push(missing);
+        *turn.warm_entries = (*turn.warm_entries + WARM_ENTRIES_PER_MISS).min(WARM_ENTRIES_MAX);
+        for entry in committed {
+            add_entry(&mut forecast, entry);
+            if forecast.rows.len() >= ROWS_AHEAD_MAX {
+                break;
+            }
+        }
+        let partition = raft.group.partition().expect("group 0 reads no rows");
+        let (generation, applied) = (log.record.generation, log.progress.applied.index);
+        let ticket = PrefetchTicket { partition, generation, applied };
+        let request = self.request(ticket, forecast.rows, turn.prefetch_bytes);
+        turn.effects.push(Effect::Prefetch(request));
+    }
+
+    /// Takes rows from the disk, unless the replica has moved on since it asked for them.
+    pub fn arrived(&mut self, ticket: PrefetchTicket, rows: Vec<FetchedRow>) {
+        if !self.is_parked || self.request != Some(ticket) {
+            return;
+        }
+        self.is_parked = false;
+        for (RowRead { kind, key, need }, value) in rows {
+            if self.get(kind, &key, need).is_none() {
+                self.rows(kind).insert(key, Row { need, value });
+            }
+        }
+    }
+
     fn rows(&mut self, kind: RowKind) -> &mut HashMap<Bytes, Row> {
         match kind {
             RowKind::Record => &mut self.records,
@@ -113,72 +156,20 @@ impl Prefetched {
     }
 }
 
-impl<R> Replica<R> {
-    /// Whether the replica waits for rows from the disk.
-    pub fn is_parked(&self) -> bool {
-        matches!(&self.machine, Machine::Partition { written } if written.prefetched.is_parked)
-    }
-
-    /// Bytes of the committed entries that wait to be applied.
-    pub fn unapplied_bytes(&self) -> u64 {
-        /// What an entry takes in memory beside its data.
-        const ENTRY_BYTES: u64 = 256;
-        self.committed.iter().map(|entry| ENTRY_BYTES + entry.data.len() as u64).sum()
-    }
-
-    /// Has the cache warmed for entries that are being appended, if the node has had misses lately.
-    pub(super) fn warm(&self, entries: &[Entry], turn: &mut Turn<'_, R>) {
-        let Some(partition) = self.group.partition() else { return };
-        let log = self.log();
-        for entry in entries {
-            if *turn.warm_entries == 0 {
-                return;
-            }
-            *turn.warm_entries -= 1;
-            let mut forecast = Forecast::new(&log.progress.state);
-            add_entry(&mut forecast, entry);
-            if (1..=WARM_ROWS_MAX).contains(&forecast.rows.len()) {
-                let (generation, rows) = (log.record.generation, forecast.rows);
-                turn.effects.push(Effect::Warm { partition, generation, rows });
-            }
-        }
-    }
-
-    /// The next entry cannot be applied without a row that is not in memory.
-    pub(super) fn park(&mut self, missing: RowRead, turn: &mut Turn<'_, R>) {
-        let log = self.raw.store();
-        let mut forecast = Forecast::new(&log.progress.state);
-        forecast.rows.push(missing);
-        *turn.warm_entries = (*turn.warm_entries + WARM_ENTRIES_PER_MISS).min(WARM_ENTRIES_MAX);
-        for entry in &self.committed {
-            add_entry(&mut forecast, entry);
-            if forecast.rows.len() >= ROWS_AHEAD_MAX {
-                break;
-            }
-        }
-        let (Machine::Partition { written }, Some(partition)) =
-            (&mut self.machine, self.group.partition())
-        else {
-            unreachable!("group 0 reads no rows");
-        };
-        let (generation, applied) = (log.record.generation, log.progress.applied.index);
-        let ticket = PrefetchTicket { partition, generation, applied };
-        let request = written.prefetched.request(ticket, forecast.rows, turn.prefetch_bytes);
-        turn.effects.push(Effect::Prefetch(request));
-    }
-
-    /// Takes rows from the disk, unless the replica has moved on since it asked for them.
-    pub fn prefetched(&mut self, ticket: PrefetchTicket, rows: Vec<FetchedRow>) {
-        let Machine::Partition { written } = &mut self.machine else { return };
-        let prefetched = &mut written.prefetched;
-        if !prefetched.is_parked || prefetched.request != Some(ticket) {
+/// Has the cache warmed for entries that are being appended, if the node has had misses lately.
+pub(super) fn warm<R>(raft: &RaftGroup, entries: &[Entry], turn: &mut Turn<'_, R>) {
+    let Some(partition) = raft.group.partition() else { return };
+    let log = raft.log();
+    for entry in entries {
+        if *turn.warm_entries == 0 {
             return;
         }
-        prefetched.is_parked = false;
-        for (RowRead { kind, key, need }, value) in rows {
-            if prefetched.get(kind, &key, need).is_none() {
-                prefetched.rows(kind).insert(key, Row { need, value });
-            }
+        *turn.warm_entries -= 1;
+        let mut forecast = Forecast::new(&log.progress.state);
+        add_entry(&mut forecast, entry);
+        if (1..=WARM_ROWS_MAX).contains(&forecast.rows.len()) {
+            let (generation, rows) = (log.record.generation, forecast.rows);
+            turn.effects.push(Effect::Warm { partition, generation, rows });
         }
     }
 }

@@ -1,17 +1,41 @@
-//! Commands on their way into the log and answers on their way back.
+//! Commands on their way into the log, the checks before them, and truncation, which is a command like any other.
 
 use std::collections::VecDeque;
 
-use super::replica::{Machine, Replica};
+use super::leadership::Leadership;
+use super::proposals::{Proposal, Proposals};
+use super::raft_group::RaftGroup;
+use super::snapshot::Transfers;
+use super::throttle;
 use super::turn::Turn;
-use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal};
+use crate::cluster::ClusterCommand;
 use crate::codec;
-use crate::event::{Effect, NotLeader, Refusal, Reply, Steps};
-use crate::ids::{LogIndex, ReplicaId, Term};
+use crate::event::{NotLeader, Refusal, Reply};
+use crate::ids::{LogIndex, ReplicaId};
 use crate::level::Level;
 use crate::message::DiskRoom;
 use crate::partition::{Command, Condition, EntryPayload, Room, WriteOutcome};
 use crate::time::Time;
+
+/// A truncation joins an entry that has at least one in so many of the bytes at which a log is long.
+const LARGE_ENTRY_ONE_IN: u64 = 8;
+
+/// The commands of one replica.
+#[derive(Debug)]
+pub(crate) struct Proposer<R> {
+    waiting: Waiting<R>,
+    pub(super) proposals: Proposals<R>,
+    /// A truncation is on its way, through this index. Forgotten whenever a command of the node's
+    /// own is dropped, so that it is proposed again.
+    truncating: Option<LogIndex>,
+}
+
+impl<R> Default for Proposer<R> {
+    fn default() -> Self {
+        let waiting = Waiting { commands: VecDeque::new(), not_before: Time::ZERO };
+        Self { waiting, proposals: Proposals::default(), truncating: None }
+    }
+}
 
 /// A command of either kind of group.
 #[derive(Debug)]
@@ -22,7 +46,7 @@ pub(crate) enum Work {
 
 /// Commands that will share the next entry, each with whom to answer, if anybody waits.
 #[derive(Debug)]
-pub(crate) struct Waiting<R> {
+struct Waiting<R> {
     commands: VecDeque<(Work, Option<R>)>,
     /// Flow control holds them back until then.
     not_before: Time,
@@ -54,168 +78,37 @@ impl<R> Waiting<R> {
     }
 }
 
-impl<R> Default for Waiting<R> {
-    fn default() -> Self {
-        Self { commands: VecDeque::new(), not_before: Time::ZERO }
-    }
-}
-
-/// An entry that this replica proposed.
-#[derive(Debug)]
-pub(crate) struct Proposal<R> {
-    pub index: LogIndex,
-    pub term: Term,
-    pub replies: Vec<Option<R>>,
-    /// When it was proposed.
-    pub at: Time,
-    /// When it was durable on this node.
-    pub synced: Option<Time>,
-}
-
-/// Entries that this replica proposed and that are not resolved.
-#[derive(Debug)]
-pub(crate) struct Proposals<R> {
-    /// Those of the current leadership, by index.
-    current: VecDeque<Proposal<R>>,
-    /// Those of earlier leaderships. They are resolved by what is applied at their index, or by the
-    /// first entry of a later term that is applied: until then, an entry that was overwritten here
-    /// can still be committed from another replica's log.
-    orphans: Vec<Proposal<R>>,
-}
-
-impl<R> Default for Proposals<R> {
-    fn default() -> Self {
-        Self { current: VecDeque::new(), orphans: Vec::new() }
-    }
-}
-
-/// What became of the commands of an entry.
-pub(crate) enum Outcomes {
-    /// One outcome per command of a partition.
-    Partition(Vec<WriteOutcome>),
-    /// One outcome per command of group 0.
-    Cluster(Vec<ClusterOutcome>),
-    /// A configuration change was applied.
-    Changed,
-    /// An empty entry: a new leader's, or a configuration change that was refused.
-    Nothing,
-}
-
-impl<R> Proposals<R> {
-    pub fn push(&mut self, proposal: Proposal<R>) {
-        self.current.push_back(proposal);
+impl<R> Proposer<R> {
+    /// Whether commands wait to be proposed.
+    pub fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
     }
 
-    /// This node's log is durable up to an index.
-    pub fn note_synced(&mut self, through: LogIndex, now: Time) {
-        let covered = self.current.iter_mut().rev().skip_while(|it| it.index > through);
-        for proposal in covered.take_while(|it| it.synced.is_none()) {
-            proposal.synced = Some(now);
-        }
+    /// A snapshot has replaced the log that was to be truncated.
+    pub fn forget_truncation(&mut self) {
+        self.truncating = None;
     }
 
-    /// The replica does not lead any more.
-    pub fn orphan_all(&mut self) {
-        self.orphans.extend(self.current.drain(..));
-    }
-
-    /// Answers what the entry applied at this place decides.
-    pub fn resolve(
+    /// Takes a command; it is proposed when the turn drives the group.
+    pub fn submit(
         &mut self,
-        index: LogIndex,
-        term: Term,
-        outcomes: &Outcomes,
+        raft: &RaftGroup,
+        work: Work,
+        reply: Option<R>,
         turn: &mut Turn<'_, R>,
     ) {
-        while self.current.front().is_some_and(|proposal| proposal.index <= index) {
-            let proposal = self.current.pop_front().expect("it has a front");
-            answer(proposal, index, term, outcomes, turn);
-        }
-        if self.orphans.is_empty() {
-            return;
-        }
-        // Terms never go down along a log: after this entry none of an earlier term can follow.
-        let (resolved, orphans) = std::mem::take(&mut self.orphans)
-            .into_iter()
-            .partition(|it| it.index <= index || it.term < term);
-        self.orphans = orphans;
-        let resolved: Vec<Proposal<R>> = resolved;
-        for proposal in resolved {
-            answer(proposal, index, term, outcomes, turn);
-        }
-    }
-
-    /// A snapshot took the place of the log up to an index: what became of the entries before it
-    /// cannot be known here.
-    pub fn forget_through(&mut self, index: LogIndex, turn: &mut Turn<'_, R>) {
-        self.orphan_all();
-        let (gone, orphans) =
-            std::mem::take(&mut self.orphans).into_iter().partition(|it| it.index <= index);
-        self.orphans = orphans;
-        let gone: Vec<Proposal<R>> = gone;
-        for proposal in gone {
-            turn.reply_all(proposal.replies.into_iter().flatten(), &Reply::Unknown);
-        }
-    }
-
-    /// The replica ends: nothing more can be known.
-    pub fn abandon(&mut self, turn: &mut Turn<'_, R>) {
-        self.orphan_all();
-        for proposal in std::mem::take(&mut self.orphans) {
-            turn.reply_all(proposal.replies.into_iter().flatten(), &Reply::Unknown);
-        }
-    }
-}
-
-fn answer<R>(
-    proposal: Proposal<R>,
-    index: LogIndex,
-    term: Term,
-    outcomes: &Outcomes,
-    turn: &mut Turn<'_, R>,
-) {
-    if proposal.term != term || proposal.index != index {
-        let overwritten = Reply::Refused(Refusal::Overwritten);
-        turn.reply_all(proposal.replies.into_iter().flatten(), &overwritten);
-        return;
-    }
-    let synced = proposal.synced.unwrap_or(turn.now);
-    let steps = Some(Steps { proposed: proposal.at, synced, committed: turn.now });
-    for (position, reply) in proposal.replies.into_iter().enumerate() {
-        let Some(to) = reply else { continue };
-        let reply = match outcomes {
-            Outcomes::Partition(outcomes) => outcomes
-                .get(position)
-                .map_or(Reply::Unknown, |outcome| Reply::Written(outcome.clone())),
-            Outcomes::Cluster(outcomes) => outcomes
-                .get(position)
-                .map_or(Reply::Unknown, |outcome| Reply::Cluster(outcome.clone())),
-            Outcomes::Changed => Reply::Done,
-            Outcomes::Nothing => Reply::Refused(Refusal::NotNow),
-        };
-        turn.effects.push(Effect::Reply { to, reply, steps });
-    }
-}
-
-impl<R> Replica<R> {
-    /// Takes a command; it is proposed when the turn drives the group.
-    pub fn submit(&mut self, work: Work, reply: Option<R>, turn: &mut Turn<'_, R>) {
-        let refusal = if !self.is_leader() {
-            Some(Reply::NotLeader(NotLeader { leader: self.leader_node() }))
-        } else if !self.may_serve(turn) {
+        let refusal = if !raft.is_leader() {
+            Some(Reply::NotLeader(NotLeader { leader: raft.leader_node() }))
+        } else if !raft.may_serve(turn) {
             Some(Reply::NotLeader(NotLeader { leader: None }))
-        } else if let Some(needed) = self.level_missing(&work) {
-            // Followers may run a program that could not read it.
-            let refusal = ClusterRefusal::LevelTooLow { needed };
-            Some(Reply::Cluster(ClusterOutcome::Refused(refusal)))
-        } else if let Some(refusal) = self.read_only(&work, turn) {
+        } else if let Some(refusal) = read_only(raft, &work, turn) {
             Some(refusal)
-        } else if let Some(refusal) = self.room_missing(&work, turn) {
+        } else if let Some(refusal) = room_missing(raft, &work, turn) {
             Some(refusal)
         } else if self.waiting.commands.len() >= turn.settings.proposals_per_group_max {
             Some(Reply::Refused(Refusal::Overloaded))
         } else {
-            match self.admit(&work, turn) {
+            match throttle::admit(raft, &work, turn) {
                 // Later commands leave with the first, and the ones after them wait that much longer.
                 Ok(at) if self.waiting.is_empty() => {
                     self.waiting.not_before = at;
@@ -251,74 +144,37 @@ impl<R> Replica<R> {
         self.waiting.commands.extend(last.map(|work| (work, reply.take())));
     }
 
-    /// The feature level that a command needs, if the cluster has not reached it.
-    fn level_missing(&self, work: &Work) -> Option<Level> {
-        let Work::Cluster(command) = work else { return None };
-        let level = self.cluster_state().map_or(Level::FIRST, |state| state.level);
-        Some(command.since()).filter(|needed| *needed > level)
-    }
-
-    /// Refuses clients' writes while the partition is read-only, so that they do not fill its log. Those that are in the
-    /// log already are refused when they are applied.
-    fn read_only(&self, work: &Work, turn: &Turn<'_, R>) -> Option<Reply> {
-        let Work::Partition(command) = work else { return None };
-        let state = &self.log().progress.state;
-        state.read_only_until(0)?;
-        let until_ms = state.read_only_until(self.clock_ms(turn).unwrap_or(state.clock_ms))?;
-        command.changes_keys().then_some(Reply::Written(WriteOutcome::ReadOnly { until_ms }))
-    }
-
-    /// Refuses what the disks of the group have no room for. New values need a majority of disks that are not
-    /// below their reserve; a delete makes room, and may use half of it.
-    fn room_missing(&self, work: &Work, turn: &Turn<'_, R>) -> Option<Reply> {
-        let worst = match work {
-            Work::Partition(command) => match command.room()? {
-                Room::ForValues => DiskRoom::Enough,
-                Room::ToMakeRoom => DiskRoom::Low,
-            },
-            Work::Cluster(_) => return None,
-        };
-        let rooms = &turn.rooms;
-        if turn.level < Level::SECOND {
-            return (rooms.here > worst).then_some(Reply::Refused(Refusal::DiskFull));
-        }
-        let configuration = self.configuration();
-        let has_room = |id: &&ReplicaId| {
-            configuration.node_of(**id).is_some_and(|node| rooms.of(node) <= worst)
-        };
-        let voters = &configuration.voters;
-        if voters.iter().filter(has_room).count() <= voters.len() / 2 {
-            return Some(Reply::Refused(Refusal::DiskFull));
-        }
-        // Another node is about to lead.
-        (rooms.here == DiskRoom::Full).then_some(Reply::NotLeader(NotLeader { leader: None }))
-    }
-
     /// Puts waiting commands into entries.
-    pub fn propose_waiting(&mut self, turn: &mut Turn<'_, R>) {
-        if self.waiting.commands.is_empty() || self.leadership.is_transferring() {
+    pub fn propose_waiting(
+        &mut self,
+        raft: &mut RaftGroup,
+        leadership: &Leadership<R>,
+        transfers: &Transfers,
+        turn: &mut Turn<'_, R>,
+    ) {
+        if self.waiting.commands.is_empty() || leadership.is_transferring() {
             return;
         }
-        if !self.is_leader() || !self.may_serve(turn) {
-            self.refuse_waiting(turn);
+        if !raft.is_leader() || !raft.may_serve(turn) {
+            self.refuse_waiting(raft, turn);
             return;
         }
         // The next look at them may be a tick away.
         if self.waiting.not_before > turn.now + turn.settings.tick {
             return;
         }
-        let clock_ms = self.clock_ms(turn);
-        let has_endings = self.log().progress.state.has_endings();
+        let clock_ms = raft.clock_ms(turn);
+        let has_endings = raft.log().progress.state.has_endings();
         if clock_ms.is_none() && self.waiting.needs_time(has_endings) {
             // A new leader hears the clocks of most voters within two heartbeats.
             return;
         }
-        self.truncate_beside_large_commands(turn);
+        self.truncate_beside_large_commands(raft, transfers, turn);
         while !self.waiting.commands.is_empty() {
             let clock_ms = clock_ms.unwrap_or(0);
-            let (data, replies) = self.next_payload(turn.settings.entry_bytes_max, clock_ms);
-            match self.raw.propose(Vec::new(), data) {
-                Ok(()) => self.note_proposal(replies, turn.now),
+            let (data, replies) = self.next_payload(raft, turn.settings.entry_bytes_max, clock_ms);
+            match raft.raw.propose(Vec::new(), data) {
+                Ok(()) => self.note_proposal(raft, replies, turn.now),
                 Err(_) => {
                     self.truncating = None;
                     let overloaded = Reply::Refused(Refusal::Overloaded);
@@ -329,40 +185,29 @@ impl<R> Replica<R> {
     }
 
     /// Remembers whom the entry that raft-rs took last answers.
-    pub fn note_proposal(&mut self, replies: Vec<Option<R>>, at: Time) {
-        let index = LogIndex(self.raw.raft.raft_log.last_index());
-        let term = self.term();
+    pub fn note_proposal(&mut self, raft: &RaftGroup, replies: Vec<Option<R>>, at: Time) {
+        let index = LogIndex(raft.raw.raft.raft_log.last_index());
+        let term = raft.term();
         self.proposals.push(Proposal { index, term, replies, at, synced: None });
     }
 
     /// This replica does not lead: nothing that waits here was proposed.
-    pub fn refuse_waiting(&mut self, turn: &mut Turn<'_, R>) {
-        let elsewhere = Reply::NotLeader(NotLeader { leader: self.leader_node() });
+    pub fn refuse_waiting(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        let elsewhere = Reply::NotLeader(NotLeader { leader: raft.leader_node() });
         self.truncating = None;
         let waiting = std::mem::take(&mut self.waiting.commands);
         turn.reply_all(waiting.into_iter().filter_map(|(_, reply)| reply), &elsewhere);
     }
 
-    /// What time it is for this group, by the median of its voters' clocks; none if that is not known yet, nor below the
-    /// level that has it.
-    pub(super) fn clock_ms(&self, turn: &Turn<'_, R>) -> Option<u64> {
-        if turn.level < Level::SECOND {
-            return None;
-        }
-        if turn.faults.own_clock() {
-            return Some(turn.clocks.own_ms(turn.now));
-        }
-        let configuration = self.configuration();
-        let node = |id: &ReplicaId| configuration.node_of(*id);
-        let (here, voters) = (node(&self.id)?, configuration.voters.iter().filter_map(node));
-        let before_ms = self.log().progress.state.clock_ms;
-        turn.clocks.median_ms(here, voters, before_ms, turn.now)
-    }
-
-    fn next_payload(&mut self, bytes_max: usize, clock_ms: u64) -> (Vec<u8>, Vec<Option<R>>) {
+    fn next_payload(
+        &mut self,
+        raft: &RaftGroup,
+        bytes_max: usize,
+        clock_ms: u64,
+    ) -> (Vec<u8>, Vec<Option<R>>) {
         let mut replies = Vec::new();
-        match self.machine {
-            Machine::Cluster(_) => {
+        match raft.group.partition() {
+            None => {
                 let mut commands = Vec::new();
                 while let Some((work, reply)) = self.waiting.commands.pop_front() {
                     if let Work::Cluster(command) = work {
@@ -372,10 +217,10 @@ impl<R> Replica<R> {
                 }
                 (codec::encode(&commands), replies)
             }
-            Machine::Partition { .. } => {
+            Some(_) => {
                 let mut payload = EntryPayload { clock_ms, ..EntryPayload::default() };
                 // The partition's clock does not go back: after most clocks were wrong it may be ahead for long.
-                let ahead_ms = self.log().progress.state.clock_ms.saturating_sub(clock_ms);
+                let ahead_ms = raft.log().progress.state.clock_ms.saturating_sub(clock_ms);
                 let mut bytes = 0;
                 while let Some((work, reply)) = self.waiting.commands.pop_front() {
                     let Work::Partition(mut command) = work else { continue };
@@ -393,4 +238,108 @@ impl<R> Replica<R> {
             }
         }
     }
+
+    /// Proposes to truncate the log if it is long.
+    pub fn propose_truncation(
+        &mut self,
+        raft: &RaftGroup,
+        transfers: &Transfers,
+        turn: &mut Turn<'_, R>,
+    ) {
+        self.truncate_from(raft, transfers, turn.settings.log_truncate_bytes, turn);
+    }
+
+    /// Adds a truncation to the waiting commands if they are large. It costs little there, and entries that are
+    /// still in the log at a flush are written once more.
+    pub fn truncate_beside_large_commands(
+        &mut self,
+        raft: &RaftGroup,
+        transfers: &Transfers,
+        turn: &mut Turn<'_, R>,
+    ) {
+        let large = turn.settings.log_truncate_bytes / LARGE_ENTRY_ONE_IN;
+        if self.waiting.bytes() >= large {
+            self.truncate_from(raft, transfers, large, turn);
+        }
+    }
+
+    /// Submits a truncation if the log has at least so many bytes.
+    ///
+    /// It is cut up to what every member has. A log beyond the bound is cut without waiting for
+    /// members that are behind; while one of them takes a snapshot, the entries it needs
+    /// afterwards are kept up to a bound of the transfer's own (see [`Transfers`]).
+    fn truncate_from(
+        &mut self,
+        raft: &RaftGroup,
+        transfers: &Transfers,
+        bytes_min: u64,
+        turn: &mut Turn<'_, R>,
+    ) {
+        let settings = turn.settings;
+        let progress = raft.log().progress;
+        let bytes = progress.log_bytes;
+        if !raft.is_leader()
+            || bytes < bytes_min
+            || self.truncating.is_some_and(|through| through > raft.log().record.truncated.index)
+        {
+            return;
+        }
+        let applied = progress.applied.index;
+        let tracked = raft.raw.raft.prs().iter();
+        let had_by_all = tracked.map(|(_, it)| LogIndex(it.matched)).min().unwrap_or(applied);
+        let mut through = had_by_all.min(applied);
+        if bytes > settings.log_retain_bytes_max {
+            let entries = raft.log().last().get() - raft.log().record.truncated.index.get();
+            let kept = settings.log_retain_bytes_max / 2 * entries / bytes.max(1);
+            let wanted = LogIndex(raft.log().last().get().saturating_sub(kept)).min(applied);
+            through = through.max(wanted);
+        }
+        if let Some(floor) = transfers.log_floor(bytes) {
+            through = through.min(floor);
+        }
+        if through <= raft.log().record.truncated.index {
+            return;
+        }
+        self.truncating = Some(through);
+        let work = match raft.group.partition() {
+            None => Work::Cluster(ClusterCommand::Truncate { through }),
+            Some(_) => Work::Partition(Command::Truncate { through }),
+        };
+        self.submit(raft, work, None, turn);
+    }
+}
+
+/// Refuses clients' writes while the partition is read-only, so that they do not fill its log. Those that are in the
+/// log already are refused when they are applied.
+fn read_only<R>(raft: &RaftGroup, work: &Work, turn: &Turn<'_, R>) -> Option<Reply> {
+    let Work::Partition(command) = work else { return None };
+    let state = &raft.log().progress.state;
+    state.read_only_until(0)?;
+    let until_ms = state.read_only_until(raft.clock_ms(turn).unwrap_or(state.clock_ms))?;
+    command.changes_keys().then_some(Reply::Written(WriteOutcome::ReadOnly { until_ms }))
+}
+
+/// Refuses what the disks of the group have no room for. New values need a majority of disks that are not
+/// below their reserve; a delete makes room, and may use half of it.
+fn room_missing<R>(raft: &RaftGroup, work: &Work, turn: &Turn<'_, R>) -> Option<Reply> {
+    let worst = match work {
+        Work::Partition(command) => match command.room()? {
+            Room::ForValues => DiskRoom::Enough,
+            Room::ToMakeRoom => DiskRoom::Low,
+        },
+        Work::Cluster(_) => return None,
+    };
+    let rooms = &turn.rooms;
+    if turn.level < Level::SECOND {
+        return (rooms.here > worst).then_some(Reply::Refused(Refusal::DiskFull));
+    }
+    let configuration = raft.configuration();
+    let has_room =
+        |id: &&ReplicaId| configuration.node_of(**id).is_some_and(|node| rooms.of(node) <= worst);
+    let voters = &configuration.voters;
+    if voters.iter().filter(has_room).count() <= voters.len() / 2 {
+        return Some(Reply::Refused(Refusal::DiskFull));
+    }
+    // Another node is about to lead.
+    (rooms.here == DiskRoom::Full).then_some(Reply::NotLeader(NotLeader { leader: None }))
 }

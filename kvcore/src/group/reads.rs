@@ -1,7 +1,8 @@
 //! Linearizable reads that need a round: a quorum confirms the leader, then the read waits until
 //! what was committed at its arrival is applied. A confirmed round also grants the lease.
 
-use super::replica::Replica;
+use super::leadership::Leadership;
+use super::raft_group::RaftGroup;
 use super::turn::Turn;
 use crate::event::{NotLeader, Refusal, Reply};
 use crate::ids::{LogIndex, Term};
@@ -42,95 +43,102 @@ impl<R> Default for Reads<R> {
     }
 }
 
-impl<R> Replica<R> {
+impl<R> Reads<R> {
     /// Takes a linearizable read.
-    pub fn read(&mut self, reply: R, turn: &mut Turn<'_, R>) {
-        if !self.is_leader() || !self.may_serve(turn) {
-            let leader = if self.is_leader() { None } else { self.leader_node() };
+    pub fn submit(&mut self, raft: &RaftGroup, reply: R, turn: &mut Turn<'_, R>) {
+        if !raft.is_leader() || !raft.may_serve(turn) {
+            let leader = if raft.is_leader() { None } else { raft.leader_node() };
             turn.reply(reply, Reply::NotLeader(NotLeader { leader }));
-        } else if self.reads.waiting.len() >= turn.settings.reads_per_group_max {
+        } else if self.waiting.len() >= turn.settings.reads_per_group_max {
             turn.reply(reply, Reply::Refused(Refusal::Overloaded));
         } else {
-            self.reads.waiting.push(reply);
+            self.waiting.push(reply);
         }
     }
 
     /// Readers under the lease ask for it to be renewed.
     pub fn renew_lease(&mut self) {
-        self.reads.renewal_wanted = true;
+        self.renewal_wanted = true;
     }
 
     /// Sends the next round if one is wanted and possible. raft-rs drops a round asked for before
     /// the leader has committed in its own term, so that is awaited; a context is never used twice.
-    pub fn start_round(&mut self, turn: &mut Turn<'_, R>) {
-        if self.is_leader() && !self.may_serve(turn) {
-            self.refuse_reads(turn);
+    pub fn start_round(&mut self, raft: &mut RaftGroup, turn: &mut Turn<'_, R>) {
+        if raft.is_leader() && !raft.may_serve(turn) {
+            self.refuse(raft, turn);
             return;
         }
-        let wanted = self.reads.renewal_wanted || !self.reads.waiting.is_empty();
-        if let Some(round) = &self.reads.round
-            && round.term == self.term()
+        let wanted = self.renewal_wanted || !self.waiting.is_empty();
+        if let Some(round) = &self.round
+            && round.term == raft.term()
         {
             return;
         }
-        if let Some(lost) = self.reads.round.take() {
-            self.reads.waiting.splice(0..0, lost.reads);
+        if let Some(lost) = self.round.take() {
+            self.waiting.splice(0..0, lost.reads);
         }
-        if !wanted || !self.is_leader() || !self.raw.raft.commit_to_current_term() {
+        if !wanted || !raft.is_leader() || !raft.raw.raft.commit_to_current_term() {
             return;
         }
-        self.reads.rounds += 1;
-        let context = [self.term().get().to_be_bytes(), self.reads.rounds.to_be_bytes()].concat();
-        self.reads.round = Some(Round {
+        self.rounds += 1;
+        let context = [raft.term().get().to_be_bytes(), self.rounds.to_be_bytes()].concat();
+        self.round = Some(Round {
             context: context.clone(),
-            term: self.term(),
+            term: raft.term(),
             sent: Some(turn.now),
-            reads: std::mem::take(&mut self.reads.waiting),
+            reads: std::mem::take(&mut self.waiting),
         });
-        self.reads.renewal_wanted = false;
-        self.raw.read_index(context);
+        self.renewal_wanted = false;
+        raft.raw.read_index(context);
     }
 
     /// The configuration changed: a lease rests on the refusals of a quorum of the configuration
     /// that is in force, so the next round must earn it again.
-    pub fn end_lease(&mut self) {
-        self.gate.set_lease(Time::ZERO);
-        if let Some(round) = &mut self.reads.round {
+    pub fn end_lease(&mut self, raft: &RaftGroup) {
+        raft.gate.set_lease(Time::ZERO);
+        if let Some(round) = &mut self.round {
             round.sent = None;
         }
     }
 
     /// A quorum has confirmed a round.
-    pub fn round_confirmed(&mut self, context: &[u8], index: LogIndex, turn: &mut Turn<'_, R>) {
-        let Some(round) = self.reads.round.take_if(|round| round.context == context) else {
+    pub fn round_confirmed(
+        &mut self,
+        raft: &RaftGroup,
+        leadership: &Leadership<R>,
+        context: &[u8],
+        index: LogIndex,
+        turn: &mut Turn<'_, R>,
+    ) {
+        let Some(round) = self.round.take_if(|round| round.context == context) else {
             return;
         };
         if let Some(sent) = round.sent
-            && round.term == self.term()
-            && self.is_leader()
-            && self.may_hold_lease(turn)
+            && round.term == raft.term()
+            && raft.is_leader()
+            && leadership.may_hold_lease(raft, turn)
         {
-            let votes = self.configuration().is_voter(self.id);
+            let votes = raft.configuration().is_voter(raft.id);
             assert!(votes || turn.faults.leader_outside_serves(), "who holds a lease has a vote");
             let counted_from = if turn.faults.lease_from_receipt() { turn.now } else { sent };
-            self.gate.set_lease(counted_from + turn.settings.lease());
+            raft.gate.set_lease(counted_from + turn.settings.lease());
         }
         if !round.reads.is_empty() {
-            self.reads.confirmed.push((index, round.reads));
+            self.confirmed.push((index, round.reads));
         }
     }
 
     /// Answers reads whose index is applied. The batch of this turn is written before effects are
     /// carried out, so what was applied in this turn counts.
-    pub fn release_reads(&mut self, turn: &mut Turn<'_, R>) {
-        if self.reads.confirmed.is_empty() {
+    pub fn release(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        if self.confirmed.is_empty() {
             return;
         }
-        let applied = self.log().progress.applied.index;
-        let (ready, later) = std::mem::take(&mut self.reads.confirmed)
+        let applied = raft.log().progress.applied.index;
+        let (ready, later) = std::mem::take(&mut self.confirmed)
             .into_iter()
             .partition(|(index, _)| *index <= applied);
-        self.reads.confirmed = later;
+        self.confirmed = later;
         let ready: Vec<(LogIndex, Vec<R>)> = ready;
         for (_, reads) in ready {
             turn.reply_all(reads, &Reply::Readable);
@@ -138,20 +146,20 @@ impl<R> Replica<R> {
     }
 
     /// This replica does not lead: reads go elsewhere. Confirmed ones stay, they are decided.
-    pub fn refuse_reads(&mut self, turn: &mut Turn<'_, R>) {
-        self.reads.renewal_wanted = false;
-        let leader = if self.is_leader() { None } else { self.leader_node() };
+    pub fn refuse(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        self.renewal_wanted = false;
+        let leader = if raft.is_leader() { None } else { raft.leader_node() };
         let elsewhere = Reply::NotLeader(NotLeader { leader });
-        let round = self.reads.round.take().map(|round| round.reads).unwrap_or_default();
-        let waiting = std::mem::take(&mut self.reads.waiting);
+        let round = self.round.take().map(|round| round.reads).unwrap_or_default();
+        let waiting = std::mem::take(&mut self.waiting);
         turn.reply_all(round.into_iter().chain(waiting), &elsewhere);
     }
 
     /// The replica ends.
-    pub fn abandon_reads(&mut self, turn: &mut Turn<'_, R>) {
-        self.refuse_reads(turn);
+    pub fn abandon(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        self.refuse(raft, turn);
         let elsewhere = Reply::NotLeader(NotLeader { leader: None });
-        for (_, reads) in std::mem::take(&mut self.reads.confirmed) {
+        for (_, reads) in std::mem::take(&mut self.confirmed) {
             turn.reply_all(reads, &elsewhere);
         }
     }

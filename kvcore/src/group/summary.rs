@@ -1,9 +1,7 @@
 //! What a replica shows of itself to the rest of the node.
 
 use placement::NodeId;
-use raft::StateRole;
 
-use super::replica::Replica;
 use super::verify::Difference;
 use crate::cluster::Remnant;
 use crate::configuration::Configuration;
@@ -75,38 +73,6 @@ impl GroupSummary {
             last: LogPosition { index: self.last, term: self.last_term },
             is_voter: self.role != Role::Learner,
             is_set_aside: self.is_set_aside,
-        }
-    }
-}
-
-impl<R> Replica<R> {
-    pub fn summary(&self) -> GroupSummary {
-        let log = self.log();
-        let role = match self.raw.raft.state {
-            StateRole::Leader => Role::Leader,
-            StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
-            StateRole::Follower if log.record.configuration.is_voter(self.id) => Role::Follower,
-            StateRole::Follower => Role::Learner,
-        };
-        GroupSummary {
-            group: self.group,
-            replica: self.id,
-            role,
-            leader: self.leader_node(),
-            term: self.term(),
-            commit: LogIndex(self.raw.raft.raft_log.committed),
-            applied: log.progress.applied.index,
-            first: log.record.truncated.index.next(),
-            last: log.last(),
-            last_term: log.term_of(log.last()).unwrap_or_default(),
-            log_bytes: log.progress.log_bytes,
-            generation: log.record.generation,
-            configuration: log.record.configuration.clone(),
-            state: log.progress.state,
-            compared: self.compared(),
-            difference: self.difference(),
-            is_set_aside: self.is_set_aside(),
-            is_disputed: self.is_disputed(),
         }
     }
 }

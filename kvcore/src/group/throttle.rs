@@ -4,81 +4,84 @@ use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
 
 use super::propose::Work;
-use super::replica::Replica;
+use super::raft_group::RaftGroup;
 use super::turn::Turn;
-use crate::flow::{self, Limit, Voter};
+use crate::flow;
+use crate::flow::{Limit, Voter};
 use crate::ids::{GroupId, ReplicaId};
 use crate::level::Level;
 use crate::message::DiskRoom;
 use crate::time::Time;
 
-impl<R> Replica<R> {
-    /// When a command may be proposed; the limit if it is rejected. The node's own commands are never held back.
-    pub(super) fn admit(&self, work: &Work, turn: &mut Turn<'_, R>) -> Result<Time, Limit> {
-        let bytes = match work {
-            Work::Partition(command) if turn.flow.is_active() && command.changes_keys() => {
-                command.size()
-            }
-            Work::Partition(_) | Work::Cluster(_) => return Ok(turn.now),
-        };
-        let own = turn.flow.here();
-        if turn.level < Level::SEVENTH {
-            // The others do not report their load.
-            return turn.flow.admit(own.pressure, bytes, turn.now);
+/// When a command may be proposed; the limit if it is rejected. The node's own commands are never held back.
+pub(super) fn admit<R>(
+    raft: &RaftGroup,
+    work: &Work,
+    turn: &mut Turn<'_, R>,
+) -> Result<Time, Limit> {
+    let bytes = match work {
+        Work::Partition(command) if turn.flow.is_active() && command.changes_keys() => {
+            command.size()
         }
-        let voter = |&id: &ReplicaId| {
-            if id == self.id {
-                return Voter { load: own, follows: true };
-            }
-            let node = self.node_of(id);
-            let load = node.and_then(|node| turn.flow.of(node, turn.now));
-            let progress = self.raw.raft.prs().get(id.get());
-            let follows = load.is_some()
-                && node.is_some_and(|node| turn.rooms.of(node) != DiskRoom::Full)
-                && progress.is_some_and(|it| it.state == ProgressState::Replicate);
-            Voter { load: load.unwrap_or_default(), follows }
-        };
-        let voters: Vec<Voter> = self.configuration().voters.iter().map(voter).collect();
-        turn.flow.admit(flow::pressure_of_group(own, &voters), bytes, turn.now)
+        Work::Partition(_) | Work::Cluster(_) => return Ok(turn.now),
+    };
+    let own = turn.flow.here();
+    if turn.level < Level::SEVENTH {
+        // The others do not report their load.
+        return turn.flow.admit(own.pressure, bytes, turn.now);
     }
+    let voter = |&id: &ReplicaId| {
+        if id == raft.id {
+            return Voter { load: own, follows: true };
+        }
+        let node = raft.node_of(id);
+        let load = node.and_then(|node| turn.flow.of(node, turn.now));
+        let progress = raft.raw.raft.prs().get(id.get());
+        let follows = load.is_some()
+            && node.is_some_and(|node| turn.rooms.of(node) != DiskRoom::Full)
+            && progress.is_some_and(|it| it.state == ProgressState::Replicate);
+        Voter { load: load.unwrap_or_default(), follows }
+    };
+    let voters: Vec<Voter> = raft.configuration().voters.iter().map(voter).collect();
+    turn.flow.admit(flow::pressure_of_group(own, &voters), bytes, turn.now)
+}
 
-    /// Whether this replica takes no entries for now, because its node is out of space or behind with its writes.
-    pub(super) fn refuses_entries(&self, turn: &Turn<'_, R>) -> bool {
-        self.group != GroupId::CLUSTER
-            && (turn.rooms.here == DiskRoom::Full || turn.flow.here().refuses_entries())
-    }
+/// Whether this replica takes no entries for now, because its node is out of space or behind with its writes.
+pub(super) fn refuses_entries<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> bool {
+    raft.group != GroupId::CLUSTER
+        && (turn.rooms.here == DiskRoom::Full || turn.flow.here().refuses_entries())
+}
 
-    /// Hands a message to raft-rs. A follower that refuses entries is sent none: raft-rs would answer each of its
-    /// heartbeat responses with a full message of them, read from the disk.
-    pub(super) fn step_sparing(&mut self, message: Message, turn: &Turn<'_, R>) {
-        let from = message.from;
-        let is_spared = turn.flow.is_active()
+/// Hands a message to raft-rs. A follower that refuses entries is sent none: raft-rs would answer each of its
+/// heartbeat responses with a full message of them, read from the disk.
+pub(super) fn step_sparing<R>(raft: &mut RaftGroup, message: Message, turn: &Turn<'_, R>) {
+    let from = message.from;
+    let is_spared = turn.flow.is_active()
             && message.get_msg_type() == MessageType::MsgHeartbeatResponse
-            && self.group != GroupId::CLUSTER
-            && message.term == self.raw.raft.term
+            && raft.group != GroupId::CLUSTER
+            && message.term == raft.raw.raft.term
             // A new leader's first entry is taken in any case, and reads wait for it.
-            && self.leads_with_authority()
-            && self.node_of(ReplicaId(from)).is_some_and(|node| {
+            && raft.leads_with_authority()
+            && raft.node_of(ReplicaId(from)).is_some_and(|node| {
                 turn.flow.of(node, turn.now).is_some_and(flow::Load::refuses_entries)
             });
-        let last = self.raw.raft.raft_log.last_index();
-        let progress = self.raw.raft.mut_prs().get_mut(from);
-        let spared = progress
-            .filter(|it| is_spared && it.state != ProgressState::Snapshot && it.matched < last);
-        // In this state alone a heartbeat response does not resume the follower.
-        let is_spared = spared.is_some_and(|progress| {
-            if progress.state == ProgressState::Replicate {
-                progress.become_probe();
-            }
-            progress.state = ProgressState::Snapshot;
-            true
-        });
-        // A message that raft-rs refuses, for instance from a replica it does not know, changes
-        // nothing; its sender learns from the answers to others.
-        let _ = self.raw.step(message);
-        if is_spared && let Some(progress) = self.raw.raft.mut_prs().get_mut(from) {
-            progress.state = ProgressState::Probe;
-            progress.pause();
+    let last = raft.raw.raft.raft_log.last_index();
+    let progress = raft.raw.raft.mut_prs().get_mut(from);
+    let spared =
+        progress.filter(|it| is_spared && it.state != ProgressState::Snapshot && it.matched < last);
+    // In this state alone a heartbeat response does not resume the follower.
+    let is_spared = spared.is_some_and(|progress| {
+        if progress.state == ProgressState::Replicate {
+            progress.become_probe();
         }
+        progress.state = ProgressState::Snapshot;
+        true
+    });
+    // A message that raft-rs refuses, for instance from a replica it does not know, changes
+    // nothing; its sender learns from the answers to others.
+    let _ = raft.raw.step(message);
+    if is_spared && let Some(progress) = raft.raw.raft.mut_prs().get_mut(from) {
+        progress.state = ProgressState::Probe;
+        progress.pause();
     }
 }

@@ -43,6 +43,8 @@ pub(crate) struct Turn<'a, R> {
     /// The disk has hung for so long that leaders here fall silent, so that others take over even
     /// where a transfer of leadership did not succeed.
     pub muted: bool,
+    /// During a tick: a sync has taken so long that the node should lead nothing.
+    pub is_disk_stalled: bool,
     /// The feature level in force.
     pub level: Level,
     /// This start of the node.

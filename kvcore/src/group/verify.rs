@@ -5,14 +5,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use migration::{Member, Verification};
+use migration::Verification;
 use placement::NodeId;
-use raft::{INVALID_INDEX, ProgressState};
 use serde::{Deserialize, Serialize};
 
-use super::propose::{Outcomes, Work};
-use super::replica::Replica;
+use super::leadership::Leadership;
+use super::proposals::Outcomes;
+use super::propose::{Proposer, Work};
+use super::raft_group::RaftGroup;
 use super::turn::Turn;
+use crate::configuration::Member;
 use crate::event::{Alarm, Effect};
 use crate::ids::{LogIndex, ReplicaId, Term};
 use crate::level::Level;
@@ -118,22 +120,22 @@ impl Verifier {
     }
 }
 
-impl<R> Replica<R> {
+impl Verifier {
     /// Notes what applied commands say of comparisons.
-    pub fn note_comparisons(&mut self, index: LogIndex, outcomes: &Outcomes) {
+    pub fn note_applied(&mut self, raft: &mut RaftGroup, index: LogIndex, outcomes: &Outcomes) {
         let Outcomes::Partition(outcomes) = outcomes else { return };
         for outcome in outcomes {
             match *outcome {
                 WriteOutcome::Verify => {
-                    self.verifier.boundary = Some(Boundary { index, at_leisure: false });
+                    self.boundary = Some(Boundary { index, at_leisure: false });
                 }
                 WriteOutcome::Scrub => {
-                    self.verifier.boundary = Some(Boundary { index, at_leisure: true });
+                    self.boundary = Some(Boundary { index, at_leisure: true });
                 }
                 WriteOutcome::Compared { differ } => {
-                    let log = self.raw.mut_store();
+                    let log = raft.raw.mut_store();
                     log.record.compared = Comparison { at_ms: log.progress.state.clock_ms, differ };
-                    self.record_dirty = true;
+                    raft.record_dirty = true;
                 }
                 WriteOutcome::Put(_)
                 | WriteOutcome::Deleted(_)
@@ -154,11 +156,11 @@ impl<R> Replica<R> {
     }
 
     /// Asks the shell for the digest of what the turn's batch leaves behind.
-    pub fn ask_for_digest(&mut self, turn: &mut Turn<'_, R>) {
-        let Some(Boundary { index, at_leisure }) = self.verifier.boundary.take() else { return };
-        let log = self.log();
+    pub fn ask_for_digest<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        let Some(Boundary { index, at_leisure }) = self.boundary.take() else { return };
+        let log = raft.log();
         turn.effects.push(Effect::ComputeDigest {
-            group: self.group,
+            group: raft.group,
             index,
             generation: log.record.generation,
             state: log.progress.state,
@@ -167,44 +169,61 @@ impl<R> Replica<R> {
     }
 
     /// Starts to compare these replicas with this leader for a move, unless such a comparison is on its way.
-    pub fn start_verification(&mut self, replicas: Vec<Member>, turn: &mut Turn<'_, R>) {
-        if !self.verifier.is_busy() {
-            self.compare_with(replicas, None, turn);
-            self.hurry_learners(turn);
+    pub fn start<R>(
+        &mut self,
+        raft: &mut RaftGroup,
+        leadership: &Leadership<R>,
+        proposer: &mut Proposer<R>,
+        replicas: Vec<Member>,
+        turn: &mut Turn<'_, R>,
+    ) {
+        if !self.is_busy() {
+            self.compare_with(raft, leadership, proposer, replicas, None, turn);
+            raft.hurry_learners(turn);
         }
     }
 
     /// Starts to compare all copies, although nothing waits for it, since that was due at this time.
-    pub fn start_scrub(&mut self, due_ms: u64, turn: &mut Turn<'_, R>) {
-        let configuration = self.configuration();
-        let others = configuration.members.iter().filter(|member| member.replica != self.id);
+    pub fn start_scrub<R>(
+        &mut self,
+        raft: &mut RaftGroup,
+        leadership: &Leadership<R>,
+        proposer: &mut Proposer<R>,
+        due_ms: u64,
+        turn: &mut Turn<'_, R>,
+    ) {
+        let configuration = raft.configuration();
+        let others = configuration.members.iter().filter(|member| member.replica != raft.id);
         let voters = others.filter(|member| configuration.is_voter(member.replica)).copied();
-        self.compare_with(voters.collect(), Some(due_ms), turn);
+        self.compare_with(raft, leadership, proposer, voters.collect(), Some(due_ms), turn);
     }
 
     /// Stops waiting for the digests of a scrub. The partition stays due.
     pub fn abandon_scrub(&mut self) {
-        self.verifier.asked.take_if(|asked| asked.is_scrub());
+        self.asked.take_if(|asked| asked.is_scrub());
     }
 
-    fn compare_with(
+    fn compare_with<R>(
         &mut self,
+        raft: &mut RaftGroup,
+        leadership: &Leadership<R>,
+        proposer: &mut Proposer<R>,
         replicas: Vec<Member>,
         scrub_due_ms: Option<u64>,
         turn: &mut Turn<'_, R>,
     ) {
-        if !self.is_leader() || !self.may_serve(turn) || self.leadership.is_transferring() {
+        if !raft.is_leader() || !raft.may_serve(turn) || leadership.is_transferring() {
             return;
         }
         let command = if scrub_due_ms.is_some() { Command::Scrub } else { Command::Verify };
         let payload = EntryPayload { commands: vec![command], ..EntryPayload::default() };
-        if self.raw.propose(Vec::new(), payload.encode()).is_err() {
+        if raft.raw.propose(Vec::new(), payload.encode()).is_err() {
             return;
         }
-        self.note_proposal(vec![None], turn.now);
-        self.verifier.asked = Some(Asked {
-            term: self.term(),
-            index: LogIndex(self.raw.raft.raft_log.last_index()),
+        proposer.note_proposal(raft, vec![None], turn.now);
+        self.asked = Some(Asked {
+            term: raft.term(),
+            index: LogIndex(raft.raw.raft.raft_log.last_index()),
             since: turn.now,
             scrub_due_ms,
             replicas,
@@ -213,89 +232,92 @@ impl<R> Replica<R> {
     }
 
     /// Whether all copies are there to be compared, and were not since `due_ms`, or differed when they last were.
-    pub fn is_scrub_due(
+    pub fn is_scrub_due<R>(
         &self,
+        raft: &RaftGroup,
         due_ms: u64,
         is_fit: impl Fn(NodeId) -> bool,
         turn: &Turn<'_, R>,
     ) -> bool {
-        let Comparison { at_ms, differ } = self.compared();
-        let is_news = match &self.verifier.difference {
+        let Comparison { at_ms, differ } = self.compared(raft);
+        let is_news = match &self.difference {
             Some((_, again_at)) => turn.now >= *again_at,
             // Another leader found it.
             None => differ,
         };
         (at_ms < due_ms || is_news)
             // Each comparison takes the place of the last one, and a move may wait for that.
-            && self.verifier.asked.is_none()
-            && self.leads_with_authority()
-            && !self.is_damaged()
-            && !self.configuration().is_joint()
-            && !self.is_copied_anew()
-            && self.voters_at_a_glance(is_fit, turn.now).healthy
-                == self.configuration().voters.len()
+            && self.asked.is_none()
+            && raft.leads_with_authority()
+            && !raft.is_damaged()
+            && !raft.configuration().is_joint()
+            && !raft.is_sending_snapshot()
+            && raft.voters_at_a_glance(is_fit, turn.now).healthy
+                == raft.configuration().voters.len()
     }
 
     /// When all copies were last compared, as far as this replica knows.
-    pub fn compared(&self) -> Comparison {
-        let compared = self.log().record.compared;
-        Comparison { at_ms: compared.at_ms.max(self.verifier.scrubbed_ms), ..compared }
+    pub fn compared(&self, raft: &RaftGroup) -> Comparison {
+        let compared = raft.log().record.compared;
+        Comparison { at_ms: compared.at_ms.max(self.scrubbed_ms), ..compared }
     }
 
     /// Gives a comparison up that another leader took the place of, or that takes too long.
-    pub fn tick_verification(&mut self, turn: &mut Turn<'_, R>) {
-        if !self.is_leader() {
-            self.verifier.asked = None;
-            self.verifier.last = None;
-            self.difference_over(turn);
+    pub fn tick<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        if !raft.is_leader() {
+            self.asked = None;
+            self.last = None;
+            self.difference_over(raft, turn);
             return;
         }
-        if self.verifier.asked.is_none() && self.verifier.difference.is_none() {
+        if self.asked.is_none() && self.difference.is_none() {
             return;
         }
-        let is_copied_anew = self.is_copied_anew();
-        if let Some((_, again_at)) = &mut self.verifier.difference
+        let is_copied_anew = raft.is_sending_snapshot();
+        if let Some((_, again_at)) = &mut self.difference
             && is_copied_anew
         {
             // It may be over with that.
             *again_at = turn.now;
         }
-        let Some(asked) = &self.verifier.asked else { return };
+        let Some(asked) = &self.asked else { return };
         let first = if asked.is_scrub() { SCRUB_PATIENCE } else { turn.settings.verify_patience };
-        let patience = patience(first, self.verifier.overdue);
-        let configuration = self.configuration();
+        let patience = patience(first, self.overdue);
+        let configuration = raft.configuration();
         let silent = |member: &Member| {
             !configuration.contains(member.replica)
                 || (!asked.digests.contains_key(&member.replica)
-                    && !self.is_heard(member.replica, turn.now))
+                    && !raft.is_heard(member.replica, turn.now))
         };
         if asked.replicas.iter().any(silent) || (asked.is_scrub() && is_copied_anew) {
             // It was removed or died meanwhile, and will not answer.
-            self.verifier.asked = None;
-        } else if asked.term != self.term() {
-            self.verifier.asked = None;
-            self.verifier.last = None;
+            self.asked = None;
+        } else if asked.term != raft.term() {
+            self.asked = None;
+            self.last = None;
         } else if turn.now.since(asked.since) >= patience {
-            self.verifier.asked = None;
-            self.verifier.overdue += 1;
+            self.asked = None;
+            self.overdue += 1;
         }
     }
 
     /// The digest of this replica is computed: the leader holds it, all others send it.
-    pub fn own_digest(
+    pub fn own_digest<R>(
         &mut self,
+        raft: &RaftGroup,
+        proposer: &mut Proposer<R>,
         index: LogIndex,
         digest: Option<PartitionDigest>,
         turn: &mut Turn<'_, R>,
     ) {
-        if digest.is_none() && self.is_damaged() {
+        if digest.is_none() && raft.is_damaged() {
             // It takes its data from another, and is compared again after that.
             return;
         }
-        if self.is_leader() {
-            self.digest_arrived(self.id, index, digest, turn);
-        } else if let Some(to) = self.leader_node() {
-            let (group, replica) = (self.group, self.id);
+        if raft.is_leader() {
+            self.digest_arrived(raft, proposer, raft.id, index, digest, turn);
+        } else if let Some(to) = raft.leader_node() {
+            let (group, replica) = (raft.group, raft.id);
             let message =
                 PeerMessage::Digest { group, replica, index, digest: digest.map(Box::new) };
             turn.effects.push(Effect::Send { to, message });
@@ -304,17 +326,19 @@ impl<R> Replica<R> {
 
     /// Takes the digest of a replica, and compares when all are there. A difference is told at once,
     /// whether or not a move waits for the comparison.
-    pub fn digest_arrived(
+    pub fn digest_arrived<R>(
         &mut self,
+        raft: &RaftGroup,
+        proposer: &mut Proposer<R>,
         replica: ReplicaId,
         index: LogIndex,
         digest: Option<PartitionDigest>,
         turn: &mut Turn<'_, R>,
     ) {
-        let own = self.id;
-        let term = self.term();
-        let leads = self.is_leader();
-        let Some(asked) = &mut self.verifier.asked else { return };
+        let own = raft.id;
+        let term = raft.term();
+        let leads = raft.is_leader();
+        let Some(asked) = &mut self.asked else { return };
         if !leads || asked.term != term || asked.index != index {
             return;
         }
@@ -324,101 +348,92 @@ impl<R> Replica<R> {
         if !complete {
             return;
         }
-        let asked = self.verifier.asked.take().expect("it was found above");
-        self.verifier.overdue = 0;
-        self.verifier.scrubbed_ms =
-            self.verifier.scrubbed_ms.max(asked.scrub_due_ms.unwrap_or_default());
-        let found = self.compare(&asked);
-        let voters = &self.configuration().voters;
+        let asked = self.asked.take().expect("it was found above");
+        self.overdue = 0;
+        self.scrubbed_ms = self.scrubbed_ms.max(asked.scrub_due_ms.unwrap_or_default());
+        let found = compare(raft, &asked);
+        let voters = &raft.configuration().voters;
         let is_complete = voters.iter().all(|voter| asked.digests.contains_key(voter));
         match &found {
             Verification::Differs { index: _, member, range } => {
-                let (group, node, range) = (self.group, member.node, range.clone());
-                let difference = Difference { range: range.clone(), alike: self.alike(&asked) };
-                self.verifier.difference = Some((difference, turn.now + DIFFERENCE_AGE_MAX));
+                let (group, node, range) = (raft.group, member.node, range.clone());
+                let difference = Difference { range: range.clone(), alike: alike(raft, &asked) };
+                self.difference = Some((difference, turn.now + DIFFERENCE_AGE_MAX));
                 turn.effects.push(Effect::Alarm(Alarm::ReplicasDiffer { group, node, range }));
             }
             Verification::Agreed { .. } if is_complete => {
-                self.difference_over(turn);
-                self.verifier.forget_difference();
+                self.difference_over(raft, turn);
+                self.forget_difference();
             }
             // Others may differ that were not asked.
             Verification::Agreed { .. } => {}
         }
-        let compared = self.log().record.compared;
-        let differ = self.verifier.difference.is_some() || (compared.differ && !is_complete);
+        let compared = raft.log().record.compared;
+        let differ = self.difference.is_some() || (compared.differ && !is_complete);
         // A replica that came by a copy does not know when the others were compared.
         let is_news =
             asked.is_scrub() || differ != compared.differ || (is_complete && compared.at_ms == 0);
         if is_news && turn.level >= Level::THIRD {
-            self.submit(Work::Partition(Command::NoteCompared { differ }), None, turn);
+            proposer.submit(raft, Work::Partition(Command::NoteCompared { differ }), None, turn);
         }
         if !asked.is_scrub() {
-            self.verifier.last = Some(found);
+            self.last = Some(found);
         }
-    }
-
-    /// Whether a follower takes a copy, and so applies nothing.
-    fn is_copied_anew(&self) -> bool {
-        self.raw.raft.prs().iter().any(|(_, progress)| {
-            progress.state == ProgressState::Snapshot
-                || progress.pending_request_snapshot != INVALID_INDEX
-        })
     }
 
     /// How the copies differ, if this replica leads.
-    pub fn difference(&self) -> Option<Difference> {
-        match &self.verifier.difference {
+    pub fn difference(&self, raft: &RaftGroup) -> Option<Difference> {
+        match &self.difference {
             Some((difference, _)) => Some(difference.clone()),
-            None if self.is_leader() && self.log().record.compared.differ => {
+            None if raft.is_leader() && raft.log().record.compared.differ => {
                 Some(Difference { range: FOUND_BEFORE.to_owned(), alike: Vec::new() })
             }
             None => None,
         }
     }
 
-    fn difference_over(&mut self, turn: &mut Turn<'_, R>) {
-        if self.verifier.difference.take().is_some() {
-            turn.effects.push(Effect::DifferenceOver { group: self.group });
+    fn difference_over<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        if self.difference.take().is_some() {
+            turn.effects.push(Effect::DifferenceOver { group: raft.group });
         }
     }
+}
 
-    fn compare(&self, asked: &Asked) -> Verification {
-        let index = asked.index;
-        let here = self.configuration().node_of(self.id);
-        let unreadable =
-            |member: Member| Verification::Differs { index, member, range: UNREADABLE.to_owned() };
-        let Some(Some(own)) = asked.digests.get(&self.id) else {
-            let node = here.expect("a leader is part of its configuration");
-            return unreadable(Member { replica: self.id, node });
+fn compare(raft: &RaftGroup, asked: &Asked) -> Verification {
+    let index = asked.index;
+    let here = raft.configuration().node_of(raft.id);
+    let unreadable =
+        |member: Member| Verification::Differs { index, member, range: UNREADABLE.to_owned() };
+    let Some(Some(own)) = asked.digests.get(&raft.id) else {
+        let node = here.expect("a leader is part of its configuration");
+        return unreadable(Member { replica: raft.id, node });
+    };
+    for member in &asked.replicas {
+        let Some(Some(digest)) = asked.digests.get(&member.replica) else {
+            return unreadable(*member);
         };
-        for member in &asked.replicas {
-            let Some(Some(digest)) = asked.digests.get(&member.replica) else {
-                return unreadable(*member);
-            };
-            if let Some(range) = own.first_difference(digest) {
-                return Verification::Differs { index, member: *member, range: range.to_string() };
-            }
+        if let Some(range) = own.first_difference(digest) {
+            return Verification::Differs { index, member: *member, range: range.to_string() };
         }
-        let asked_of = asked.replicas.iter().map(|member| member.replica);
-        let replicas = asked_of.chain([self.id]).collect();
-        Verification::Agreed { index, digest: own.whole.0, replicas }
     }
+    let asked_of = asked.replicas.iter().map(|member| member.replica);
+    let replicas = asked_of.chain([raft.id]).collect();
+    Verification::Agreed { index, digest: own.whole.0, replicas }
+}
 
-    /// The nodes whose digests are equal. What cannot be read is like nothing else.
-    fn alike(&self, asked: &Asked) -> Vec<Vec<NodeId>> {
-        let mut alike: Vec<(Option<Digest>, Vec<NodeId>)> = Vec::new();
-        let others = asked.replicas.iter().map(|member| member.replica);
-        for replica in [self.id].into_iter().chain(others) {
-            let Some(node) = self.configuration().node_of(replica) else { continue };
-            let digest = asked.digests.get(&replica).and_then(Option::as_ref).map(|it| it.whole);
-            match alike.iter_mut().find(|(other, _)| digest.is_some() && *other == digest) {
-                Some((_, nodes)) => nodes.push(node),
-                None => alike.push((digest, vec![node])),
-            }
+/// The nodes whose digests are equal. What cannot be read is like nothing else.
+fn alike(raft: &RaftGroup, asked: &Asked) -> Vec<Vec<NodeId>> {
+    let mut alike: Vec<(Option<Digest>, Vec<NodeId>)> = Vec::new();
+    let others = asked.replicas.iter().map(|member| member.replica);
+    for replica in [raft.id].into_iter().chain(others) {
+        let Some(node) = raft.configuration().node_of(replica) else { continue };
+        let digest = asked.digests.get(&replica).and_then(Option::as_ref).map(|it| it.whole);
+        match alike.iter_mut().find(|(other, _)| digest.is_some() && *other == digest) {
+            Some((_, nodes)) => nodes.push(node),
+            None => alike.push((digest, vec![node])),
         }
-        alike.into_iter().map(|(_, nodes)| nodes).collect()
     }
+    alike.into_iter().map(|(_, nodes)| nodes).collect()
 }
 
 /// How long to wait for the digests after so many comparisons in a row that came to no end.

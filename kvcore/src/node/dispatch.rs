@@ -1,20 +1,102 @@
-//! Who takes care of each event, and of each message of another node.
+//! Routes each event and each peer's message to the control or the shard, and carries what those tell each other.
 
 use placement::NodeId;
 
-use super::core::Core;
-use crate::event::{Event, Refusal, Reply};
-use crate::group::{Turn, Work};
+use super::control::Control;
+use super::disk::DiskWatch;
+use super::host::Host;
+use super::link::Change;
+use super::shard::Shard;
+use crate::event::{Effect, Event, Refusal, Reply};
+use crate::group::{Replica, Turn, Work};
 use crate::ids::{GroupId, SyncId};
-use crate::message::PeerMessage;
+use crate::message::{GroupHeartbeat, PeerMessage};
+use crate::time::Time;
 
-impl<R> Core<R> {
-    pub(super) fn handle(&mut self, event: Event<R>, turn: &mut Turn<'_, R>) {
+/// The parts of a core.
+pub(super) struct Parts<R> {
+    pub control: Control<R>,
+    pub shard: Shard<R>,
+    pub disk: DiskWatch<R>,
+}
+
+impl<R> Parts<R> {
+    /// The hosts, in the order of their groups.
+    pub fn hosts(&self) -> [&Host<R>; 2] {
+        [&self.control.host, &self.shard.host]
+    }
+
+    pub fn hosts_mut(&mut self) -> [&mut Host<R>; 2] {
+        [&mut self.control.host, &mut self.shard.host]
+    }
+
+    fn host(&mut self, group: GroupId) -> &mut Host<R> {
+        if group == GroupId::CLUSTER { &mut self.control.host } else { &mut self.shard.host }
+    }
+
+    fn touch(&mut self, group: GroupId) -> Option<&mut Replica<R>> {
+        self.host(group).touch(group)
+    }
+
+    /// Delivers the control's events to the shard and the shard's effects to the control, until there are none.
+    fn exchange(&mut self, turn: &mut Turn<'_, R>) {
+        while let Some(event) = self.control.next_for_shard() {
+            if let Some(effect) = self.shard.handle(event, turn) {
+                self.control.handle(effect, turn);
+            }
+        }
+    }
+
+    /// Advances the replicas by so many ticks, and does the periodic work.
+    pub fn tick(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
+        turn.is_disk_stalled = self.disk.waiting(turn.now) >= turn.settings.disk_stall;
+        self.control.host.tick_replicas(ticks, turn);
+        let backlog = self.shard.tick_replicas(ticks, turn);
+        self.control.handle(backlog, turn);
+        self.control.begin_tick(turn);
+        self.exchange(turn);
+        self.control.end_tick(turn);
+        self.exchange(turn);
+    }
+
+    /// What follows from the groups' turns for the node.
+    pub fn after_drive(&mut self, turn: &mut Turn<'_, R>) {
+        let has_group0_moved = self.control.host.after_drive(turn);
+        self.shard.host.after_drive(turn);
+        if has_group0_moved {
+            self.control.cluster_moved(turn);
+            self.exchange(turn);
+        }
+        self.leave_out_barred(turn.effects);
+    }
+
+    /// A node that was given up and runs all the same has no part in any group, and so never applies its own
+    /// removal: its data stays as it was.
+    fn leave_out_barred(&self, effects: &mut Vec<Effect<R>>) {
+        if self
+            .control
+            .host
+            .view
+            .as_ref()
+            .is_some_and(|view| view.departed.values().any(|it| it.is_lost))
+        {
+            effects.retain(|effect| match effect {
+                Effect::Send {
+                    to,
+                    message: PeerMessage::Raft { .. } | PeerMessage::GroupHeartbeats { .. },
+                } => !self.control.host.is_barred(*to),
+                _ => true,
+            });
+        }
+    }
+
+    pub fn handle(&mut self, event: Event<R>, turn: &mut Turn<'_, R>) {
         match event {
             Event::Peer { from, messages } => {
                 for message in messages {
-                    if !self.is_fenced {
+                    if !self.control.is_fenced() {
                         self.peer_message(from, message, turn);
+                        self.exchange(turn);
                     }
                 }
             }
@@ -23,29 +105,29 @@ impl<R> Core<R> {
                 self.submit(GroupId::of_partition(partition), work, reply, turn);
             }
             Event::Cluster { mut command, reply } => {
-                command.stamp(self.cluster_ms(turn.clocks, turn.now));
+                command.stamp(self.control.cluster_ms(turn.clocks, turn.now));
                 self.submit(GroupId::CLUSTER, Work::Cluster(command), reply, turn);
             }
             Event::Read { partition, reply } => {
                 match self.touch(GroupId::of_partition(partition)) {
-                    Some(replica) => replica.read(reply, turn),
+                    Some(replica) => replica.reads.submit(&replica.raft, reply, turn),
                     None => turn.reply(reply, Reply::Refused(Refusal::NoReplica)),
                 }
             }
             Event::RenewLease { partition } => {
                 if let Some(replica) = self.touch(GroupId::of_partition(partition)) {
-                    replica.renew_lease();
+                    replica.reads.renew_lease();
                 }
             }
             Event::Synced { sync } => self.synced(sync, turn),
             Event::EntriesFetched { group, low, entries } => {
                 if let Some(replica) = self.touch(group) {
-                    replica.fetched(low, entries);
+                    replica.fetches.fetched(&mut replica.raft, low, entries);
                 }
             }
             Event::Prefetched { ticket, rows } => {
                 if let Some(replica) = self.touch(GroupId::of_partition(ticket.partition)) {
-                    replica.prefetched(ticket, rows);
+                    replica.machine.prefetched(ticket, rows);
                 }
             }
             Event::SnapshotBuilt { group, snapshot } => {
@@ -55,12 +137,18 @@ impl<R> Core<R> {
             }
             Event::SnapshotProgress { group, to, bytes } => {
                 if let Some(replica) = self.touch(group) {
-                    replica.snapshot_progress(to, bytes, turn.now);
+                    replica.transfers.chunk_served(
+                        &replica.raft,
+                        &mut replica.offers,
+                        to,
+                        bytes,
+                        turn.now,
+                    );
                 }
             }
             Event::SnapshotTaken { group, generation, bytes } => {
                 if let Some(replica) = self.touch(group) {
-                    replica.snapshot_taken(generation, bytes);
+                    replica.incoming.progressed(generation, bytes);
                 }
             }
             Event::SnapshotReceived { group, generation, outcome } => {
@@ -69,53 +157,66 @@ impl<R> Core<R> {
                 }
             }
             Event::RetryCopies => {
-                for replica in self.replicas.iter_mut() {
-                    replica.retry_copies(turn.now);
-                }
+                self.hosts_mut().into_iter().for_each(|host| host.retry_transfers(turn.now));
             }
             Event::DigestComputed { group, index, digest } => {
-                self.digest_computed(group, index, digest, turn);
+                if let Some(replica) = self.touch(group) {
+                    replica.verifier.own_digest(
+                        &replica.raft,
+                        &mut replica.proposer,
+                        index,
+                        digest,
+                        turn,
+                    );
+                }
             }
             Event::ExpiredFound { group, due, next_ms } => {
                 if let Some(replica) = self.touch(group) {
-                    replica.expired_found(due, next_ms, turn);
+                    replica.expiry.found(&replica.raft, &mut replica.proposer, due, next_ms, turn);
                 }
             }
-            Event::AdoptView(state) => self.adopt_view(state, None, turn),
-            Event::PeerAdmitted { node, incarnation } => self.peer_admitted(node, incarnation),
-            Event::Fence => self.is_fenced = true,
-            Event::RecoverGroup0 { gone, reply } => self.recover_group0(&gone, reply, turn),
+            Event::AdoptView(state) => self.control.offer_view(state, turn),
+            Event::PeerAdmitted { node, incarnation } => {
+                self.control.peer_admitted(node, incarnation, turn)
+            }
+            Event::Fence => self.control.fenced_by_shell(),
+            Event::RecoverGroup0 { gone, reply } => self.control.recover_group0(&gone, reply, turn),
             Event::TransferLeadership { group, to, reply } => match self.touch(group) {
                 Some(replica) => {
-                    let member = replica.configuration().members.iter().find(|it| it.node == to);
+                    let member =
+                        replica.raft.configuration().members.iter().find(|it| it.node == to);
                     match member.map(|member| member.replica) {
-                        Some(to) => replica.transfer(to, Some(reply), turn),
+                        Some(to) => {
+                            replica.leadership.transfer(&mut replica.raft, to, Some(reply), turn)
+                        }
                         None => turn.reply(reply, Reply::Refused(Refusal::NotNow)),
                     }
                 }
                 None => turn.reply(reply, Reply::Refused(Refusal::NoReplica)),
             },
-            Event::HandOver => self.handing_over = true,
-            Event::Misrouted { per_mille } => self.misrouted_per_mille = per_mille,
+            Event::HandOver => self.control.announce(Change::HandOver, turn),
+            Event::Misrouted { per_mille } => self.control.misrouted_per_mille = per_mille,
             Event::DataUnreadable { group, reason } => {
                 if let Some(replica) = self.touch(group) {
                     replica.data_unreadable(reason, turn);
                 }
             }
             Event::ReplaceData { group } => match self.touch(group) {
-                Some(replica) if replica.is_set_aside() => self.empty_replica(group, turn),
+                Some(replica) if replica.raft.is_set_aside() => {
+                    self.host(group).empty_replica(group, turn)
+                }
                 Some(replica) if group != GroupId::CLUSTER => replica.replace_data(turn),
                 Some(_) | None => {}
             },
             Event::WallClock { unix_ms } => turn.clocks.read(unix_ms, turn.now),
             Event::DiskRoom(room) => {
-                self.rooms.here = room;
-                self.rooms.note(self.node, room);
-                turn.rooms = self.rooms.clone();
+                self.control.announce(Change::DiskRoom(room), turn);
+                turn.rooms = self.control.host.peers.rooms.clone();
             }
             Event::StorePressure(pressure) => turn.flow.store = pressure,
-            Event::Hold(hold) => self.hold = hold,
+            Event::Hold(hold) => self.control.announce(Change::Hold(hold), turn),
         }
+        self.exchange(turn);
     }
 
     fn submit(&mut self, group: GroupId, work: Work, reply: R, turn: &mut Turn<'_, R>) {
@@ -129,61 +230,103 @@ impl<R> Core<R> {
         match message {
             PeerMessage::Raft { group, message } => {
                 // A message for a replica that is not here creates nothing.
-                if self.may_speak(from)
+                if self.control.host.may_speak(from)
                     && let Some(replica) = self.touch(group)
                 {
                     replica.step(from, message, turn);
                 }
             }
             PeerMessage::OutlineRequest { group, from: replica } => {
-                if self.may_speak(from)
-                    && let Some(leader) = self.replicas.get_mut(group)
+                if self.control.host.may_speak(from)
+                    && let Some(leader) = self.host(group).replicas.get_mut(group)
                 {
                     leader.outline_requested(from, replica, turn);
                 }
             }
             PeerMessage::Outline { group, from: leader, to, outline } => {
-                if self.may_speak(from)
+                if self.control.host.may_speak(from)
                     && let Some(replica) = self.touch(group)
-                    && replica.id() == to
-                    && replica.may_speak_for(from, leader)
+                    && replica.raft.id == to
+                    && replica.raft.may_speak_for(from, leader)
                 {
-                    replica.outline_arrived(leader, &outline, turn);
+                    replica.compare_logs(leader, &outline, turn);
                 }
             }
-            PeerMessage::Heartbeat(heartbeat) => self.heartbeat(from, heartbeat, turn),
+            PeerMessage::Heartbeat(heartbeat) => self.control.heartbeat(from, heartbeat, turn),
             PeerMessage::GroupHeartbeats { sent, heartbeats } => {
                 self.group_heartbeats(from, sent, heartbeats, turn);
             }
             PeerMessage::GroupHeartbeatAnswers { sent, answers } => {
-                self.group_heartbeat_answers(from, sent, answers, turn);
-            }
-            PeerMessage::View(state) => {
-                self.view_arrived(from, state, turn);
-            }
-            PeerMessage::ViewChanges { changes, checksum } => {
-                self.follow_changes(from, changes, checksum, turn);
-            }
-            PeerMessage::ViewRequest { known } => self.view_requested(from, known, turn),
-            PeerMessage::Report(reports) => self.note_reports(reports, turn.now),
-            PeerMessage::Digest { group, replica, index, digest } => {
-                if let Some(it) = self.touch(group) {
-                    it.digest_arrived(replica, index, digest.map(|digest| *digest), turn);
+                if self.control.host.may_speak(from) {
+                    for answer in answers {
+                        self.host(answer.group).group_heartbeat_answer(from, (answer, sent), turn);
+                    }
                 }
             }
-            PeerMessage::Destroy { group, replica, .. } => self.destroy(from, group, replica, turn),
-            PeerMessage::Destroyed { group, replica } => self.replica_destroyed(group, replica),
-            PeerMessage::Orphan { group, replica } => self.orphan(from, group, replica, turn),
+            PeerMessage::View(state) => {
+                self.control.view_arrived(from, state, Vec::new(), turn);
+            }
+            PeerMessage::ViewChanges { changes, checksum } => {
+                self.control.follow_changes(from, changes, checksum, turn);
+            }
+            PeerMessage::ViewRequest { known } => self.control.view_requested(from, known, turn),
+            PeerMessage::Report(reports) => self.control.note_reports(reports, turn.now),
+            PeerMessage::Digest { group, replica, index, digest } => {
+                if let Some(it) = self.touch(group) {
+                    it.verifier.digest_arrived(
+                        &it.raft,
+                        &mut it.proposer,
+                        replica,
+                        index,
+                        digest.map(|digest| *digest),
+                        turn,
+                    );
+                }
+            }
+            PeerMessage::Destroy { group, replica, .. } => {
+                self.host(group).destroy(from, group, replica, turn)
+            }
+            PeerMessage::Destroyed { group, replica } => {
+                self.host(group).replica_destroyed(group, replica)
+            }
+            PeerMessage::Orphan { group, replica } => {
+                self.host(group).orphan(from, group, replica, turn)
+            }
             PeerMessage::SnapshotFailed { group, replica, reason } => {
                 if let Some(it) = self.touch(group) {
-                    it.snapshot_failed(replica, reason, turn);
+                    it.transfers.failed(&mut it.raft, &mut it.offers, replica, reason, turn);
                 }
             }
             PeerMessage::SnapshotTaking { group, replica, progress } => {
                 if let Some(it) = self.touch(group) {
-                    it.snapshot_taking(replica, progress, turn);
+                    it.transfers.progress_reported(&mut it.raft, replica, progress, turn);
                 }
             }
+        }
+    }
+
+    /// Heartbeats of groups at rest that another node leads.
+    fn group_heartbeats(
+        &mut self,
+        from: NodeId,
+        sent: Time,
+        heartbeats: Vec<GroupHeartbeat>,
+        turn: &mut Turn<'_, R>,
+    ) {
+        if !self.control.host.may_speak(from) {
+            return;
+        }
+        let mut answers = Vec::with_capacity(heartbeats.len());
+        for heartbeat in heartbeats {
+            answers.extend(self.host(heartbeat.group).group_heartbeat(
+                from,
+                (heartbeat, sent),
+                turn,
+            ));
+        }
+        if !answers.is_empty() {
+            let message = PeerMessage::GroupHeartbeatAnswers { sent: turn.now, answers };
+            turn.effects.push(Effect::Send { to: from, message });
         }
     }
 

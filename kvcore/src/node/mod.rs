@@ -1,18 +1,17 @@
-//! The node's core: all its replicas, its view of the cluster, and its part in judging others.
+//! The node's core. [`Core`] makes the turns and routes events to two parts that know nothing of each other:
+//!
+//! - [`control`] has the replica of group 0, the view, the health of other nodes, the plans and the clocks.
+//! - [`shard`] has the replicas of partitions.
+//!
+//! They talk through the events and effects in [`link`]. Each keeps its replicas in a [`host`].
 
+mod control;
 mod core;
 mod disk;
 mod dispatch;
-mod expiry;
-mod histories;
-mod partition_reconciler;
-mod peers;
-mod plan_controller;
-mod recovery;
-mod replicas;
-mod scrub;
-mod verify;
-mod view;
+mod host;
+mod link;
+mod shard;
 
 pub use self::core::{Core, CoreConfig};
 

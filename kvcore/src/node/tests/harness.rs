@@ -489,7 +489,7 @@ impl Trio {
     /// What time it is for group 0, by what a node knows.
     pub fn cluster_ms(&self, number: usize) -> u64 {
         let core = &self.nodes[number].core;
-        core.cluster_ms(&core.clocks, self.now)
+        core.cluster_ms(self.now)
     }
 
     pub fn gate(&self, number: usize, group: GroupId) -> &ReadGate {

@@ -11,15 +11,15 @@ use migration::{
 };
 use placement::{NodeId, PartitionId};
 
-use super::core::Core;
 use crate::cluster::{
     ClusterCommand, ClusterState, Health, NextAdvance, advances, are_copies_close, end_of_repair,
     leads_nowhere, stuck_moves,
 };
 use crate::faults::Hold;
-use crate::group::{Turn, Work};
+use crate::group::Turn;
 use crate::ids::{GroupId, Revision, Term};
 use crate::message::{GroupReport, LedPartitions};
+use crate::node::host::Host;
 use crate::time::Time;
 
 /// A report is believed for this many heartbeats.
@@ -48,6 +48,52 @@ struct Heard {
 }
 
 impl PlanController {
+    /// Takes reports of partitions' leaders.
+    pub fn note_reports(&mut self, reports: Vec<GroupReport>, now: Time) {
+        for report in reports {
+            let known = self.reports.get(&report.partition);
+            if known.is_none_or(|known| known.term <= report.term) {
+                let heard = Heard { at: now, term: report.term, report };
+                self.reports.insert(heard.report.partition, heard);
+            }
+        }
+    }
+
+    /// One look at all plans, once per tick. Returns the commands to propose.
+    pub fn tick<R>(
+        &mut self,
+        host: &Host<R>,
+        at_ms: u64,
+        turn: &Turn<'_, R>,
+    ) -> Vec<ClusterCommand> {
+        // Only a leader that has applied all that earlier leaders committed knows the state.
+        let leader =
+            host.replicas.get(GroupId::CLUSTER).filter(|it| it.raft.leads_with_authority());
+        let has_work = |state: &&Arc<ClusterState>| {
+            !state.plans.iter().all(Plan::is_over) || !state.group0_former.is_empty()
+        };
+        let Some(state) = leader.and_then(|it| it.machine.cluster_state()).filter(has_work) else {
+            *self = Self::default();
+            return Vec::new();
+        };
+        if let Some((revision, at)) = self.proposed
+            && revision == state.revision
+            && turn.now.since(at) < COMMAND_PATIENCE
+        {
+            return Vec::new();
+        }
+        let review = Review { plans: self, host };
+        let mut commands = review.plan_commands(state, at_ms, turn);
+        if turn.now >= self.signals_due {
+            commands.extend(review.signal_commands(state, at_ms));
+            self.signals_due = turn.now + SIGNALS_EVERY;
+        }
+        if !commands.is_empty() {
+            self.proposed = Some((state.revision, turn.now));
+        }
+        commands
+    }
+
     fn fresh(&self, partition: PartitionId, now: Time, within: Duration) -> Option<&GroupReport> {
         let heard = self.reports.get(&partition)?;
         (now.since(heard.at) < within).then_some(&heard.report)
@@ -56,65 +102,19 @@ impl PlanController {
 
 type Advances = Vec<NextAdvance>;
 
-impl<R> Core<R> {
-    /// Takes reports, if this node leads group 0.
-    pub(super) fn note_reports(&mut self, reports: Vec<GroupReport>, now: Time) {
-        if !self.leads_group0() {
-            return;
-        }
-        for report in reports {
-            let known = self.plans.reports.get(&report.partition);
-            if known.is_none_or(|known| known.term <= report.term) {
-                let heard = Heard { at: now, term: report.term, report };
-                self.plans.reports.insert(heard.report.partition, heard);
-            }
-        }
-    }
+/// What one look at the plans goes by.
+struct Review<'a, R> {
+    plans: &'a PlanController,
+    host: &'a Host<R>,
+}
 
-    pub(super) fn leads_group0(&self) -> bool {
-        self.replicas.get(GroupId::CLUSTER).is_some_and(|it| it.is_leader())
-    }
-
-    /// One look at all plans, once per tick.
-    pub(super) fn tick_plans(&mut self, turn: &mut Turn<'_, R>) {
-        let Some(state) = self.own_state() else {
-            self.plans = PlanController::default();
-            return;
-        };
-        if state.plans.iter().all(Plan::is_over) && state.group0_former.is_empty() {
-            self.plans = PlanController::default();
-            return;
-        }
-        if let Some((revision, at)) = self.plans.proposed
-            && revision == state.revision
-            && turn.now.since(at) < COMMAND_PATIENCE
-        {
-            return;
-        }
-        let commands = self.plan_commands(&state, turn);
-        if commands.is_empty() {
-            return;
-        }
-        self.plans.proposed = Some((state.revision, turn.now));
-        for command in commands {
-            if let Some(replica) = self.touch(GroupId::CLUSTER) {
-                replica.submit(Work::Cluster(command), None, turn);
-            }
-        }
-    }
-
-    /// Group 0's state, if this node leads it and has applied all that earlier leaders committed.
-    fn own_state(&self) -> Option<Arc<ClusterState>> {
-        let replica = self.replicas.get(GroupId::CLUSTER)?;
-        replica.cluster_state().filter(|_| replica.leads_with_authority()).cloned()
-    }
-
+impl<R> Review<'_, R> {
     fn plan_commands(
-        &mut self,
+        &self,
         state: &ClusterState,
-        turn: &mut Turn<'_, R>,
+        at_ms: u64,
+        turn: &Turn<'_, R>,
     ) -> Vec<ClusterCommand> {
-        let at_ms = self.cluster_ms(turn.clocks, turn.now);
         let down = state.down_or_lost();
         let stuck = state.without_majority();
         let mut commands = Vec::new();
@@ -141,16 +141,12 @@ impl<R> Core<R> {
         if !state.group0_former.is_empty() && self.has_group0_swapped(state) {
             commands.push(ClusterCommand::RetireGroup0 { epoch: state.epoch() });
         }
-        if turn.now >= self.plans.signals_due {
-            self.plans.signals_due = turn.now + SIGNALS_EVERY;
-            commands.extend(self.signal_commands(state, at_ms));
-        }
         commands
     }
 
     fn admissions(&self, state: &ClusterState, plan: &Plan) -> Advances {
         let is_paused = state.settings.copy_rate(&plan.changes) == 0;
-        if self.hold == Some(Hold::At(Step::Pending)) || is_paused {
+        if self.host.hold == Some(Hold::At(Step::Pending)) || is_paused {
             return Vec::new();
         }
         let budget = Budget { moves_per_node: state.settings.copy.moves_per_node };
@@ -186,7 +182,7 @@ impl<R> Core<R> {
     }
 
     fn fresh_report(&self, partition: PartitionId, turn: &Turn<'_, R>) -> Option<&Observed> {
-        let within = self.settings.node_heartbeat * FRESH_HEARTBEATS;
+        let within = turn.settings.node_heartbeat * FRESH_HEARTBEATS;
         self.plans.fresh(partition, turn.now, within).map(|report| &report.observed)
     }
 
@@ -195,7 +191,7 @@ impl<R> Core<R> {
             None | Some(Transition::Block(_) | Transition::Unblock | Transition::Abort(_)) => false,
             Some(_) => true,
         };
-        match self.held_at() {
+        match self.host.held_at() {
             Some(Hold::At(step)) => leaves && moved.stage.step() == Some(step),
             Some(Hold::Joint) | None => false,
         }
@@ -232,7 +228,7 @@ impl<R> Core<R> {
         down: &BTreeSet<NodeId>,
         turn: &Turn<'_, R>,
     ) -> bool {
-        let is_held = self.hold == Some(Hold::At(Step::Verified));
+        let is_held = self.host.hold == Some(Hold::At(Step::Verified));
         if is_held || may_publish(plan).is_err() || leads_nowhere(state, plan) {
             return false;
         }
@@ -261,7 +257,7 @@ impl<R> Core<R> {
         let mut led = 0_u32;
         let mut signals = Signals::default();
         for (node, record) in &state.nodes {
-            let Some(heartbeat) = self.last_heartbeat(*node) else {
+            let Some(heartbeat) = self.host.peers.last_heartbeat(*node) else {
                 signals.nodes_behind += u32::from(record.health == Health::Up);
                 continue;
             };
@@ -291,8 +287,8 @@ impl<R> Core<R> {
 
     /// Whether the voters of group 0 are those that were chosen.
     fn has_group0_swapped(&self, state: &ClusterState) -> bool {
-        self.replicas.get(GroupId::CLUSTER).is_some_and(|replica| {
-            let now = replica.configuration();
+        self.host.replicas.get(GroupId::CLUSTER).is_some_and(|replica| {
+            let now = replica.raft.configuration();
             !now.is_joint()
                 && now.voters.len() == state.group0.len()
                 && state.group0.iter().all(|it| now.voters.contains(&it.replica))

@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use super::core::Core;
-use crate::group::{Replica, Turn};
+use crate::group::Turn;
 use crate::ids::GroupId;
 use crate::level::Level;
+use crate::node::host::Host;
 use crate::time::Time;
 
 /// When no partition is due it is looked again after this long, or when an operator orders it.
@@ -25,28 +25,27 @@ pub(super) struct Scrubber {
     ordered_ms: u64,
 }
 
-impl<R> Core<R> {
+impl Scrubber {
     /// Starts the next comparison that is due, once the last one has ended.
-    pub(super) fn tick_scrubs(&mut self, turn: &mut Turn<'_, R>) {
-        let Some(view) = self.view.clone().filter(|view| view.level >= Level::THIRD) else {
+    pub fn tick<R>(&mut self, host: &mut Host<R>, now_ms: u64, turn: &mut Turn<'_, R>) {
+        let Some(view) = host.view.clone().filter(|view| view.level >= Level::THIRD) else {
             return;
         };
         let ordered_ms = view.scrub_ordered_ms;
-        if ordered_ms != self.scrubber.ordered_ms {
-            self.scrubber = Scrubber { ordered_ms, next_look: turn.now, ..self.scrubber };
+        if ordered_ms != self.ordered_ms {
+            (self.ordered_ms, self.next_look) = (ordered_ms, turn.now);
             // The scrub in progress may wait for a digest that was lost. The requested one must not wait behind it.
-            if let Some(replica) = self.scrubber.last.and_then(|last| self.replicas.get_mut(last)) {
-                replica.abandon_scrub();
+            if let Some(replica) = self.last.and_then(|last| host.replicas.get_mut(last)) {
+                replica.verifier.abandon_scrub();
             }
         }
-        let last = self.scrubber.last;
+        let last = self.last;
         let is_busy = last.is_some_and(|last| {
-            self.replicas.get(last).is_some_and(|replica| replica.is_scrubbing())
+            host.replicas.get(last).is_some_and(|replica| replica.verifier.is_scrubbing())
         });
-        if is_busy || turn.now < self.scrubber.next_look {
+        if is_busy || turn.now < self.next_look {
             return;
         }
-        let now_ms = self.cluster_ms(turn.clocks, turn.now);
         let every = view
             .settings
             .scrub_every()
@@ -54,20 +53,26 @@ impl<R> Core<R> {
         let due_ms = now_ms.saturating_sub(every).max(ordered_ms);
         // One after another, so that none that cannot be compared keeps the others from it.
         let last = last.unwrap_or(GroupId::CLUSTER);
-        let is_fit = |node| node == self.node || self.is_fit(node, turn.now);
-        let next = self.replicas.iter_after(last).find(|replica| {
-            replica.group().partition().is_some()
-                && replica.is_leader()
-                && replica.is_scrub_due(due_ms, is_fit, turn)
+        let is_fit = |node| node == host.node || host.peers.is_fit(node, turn.now);
+        let next = host.replicas.iter_after(last).find(|replica| {
+            replica.raft.group.partition().is_some()
+                && replica.raft.is_leader()
+                && replica.verifier.is_scrub_due(&replica.raft, due_ms, is_fit, turn)
         });
-        match next.map(Replica::group) {
+        match next.map(|it| it.raft.group) {
             Some(group) => {
-                self.scrubber.last = Some(group);
-                if let Some(replica) = self.touch(group) {
-                    replica.start_scrub(due_ms, turn);
+                self.last = Some(group);
+                if let Some(replica) = host.touch(group) {
+                    replica.verifier.start_scrub(
+                        &mut replica.raft,
+                        &replica.leadership,
+                        &mut replica.proposer,
+                        due_ms,
+                        turn,
+                    );
                 }
             }
-            None => self.scrubber.next_look = turn.now + LOOK_EVERY,
+            None => self.next_look = turn.now + LOOK_EVERY,
         }
     }
 }

@@ -1,11 +1,10 @@
-//! The leader's book of the copies that replicas of its group take: who takes which snapshot, how
-//! far it is, what failed, when it is tried again, and how much log is kept meanwhile.
+//! A leader's record of snapshot transfers: which replica receives which snapshot, how far it is, what failed, when it
+//! is retried, and how much log is kept meanwhile.
 //!
-//! A copy is under way from the offer on; it is caught up once the replica has every entry that the
-//! log had when the snapshot was in place. Until then the log is kept for it, up to a bound that
-//! doubles each time the copy falls off it. A failure is followed by a pause that doubles too, so
-//! that nothing is ever tried in a tight loop. Another leader begins with an empty book and learns
-//! from the replicas which snapshots they are taking.
+//! A transfer is in progress from the offer on. It has caught up once the replica has every entry that the log had when
+//! the snapshot was installed. Until then the log is kept for it, up to a bound that doubles each time the transfer falls
+//! off it. The pause after a failure doubles too, so that nothing is retried in a tight loop. A new leader starts with
+//! an empty record and learns from the replicas which snapshots they are receiving.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,9 +12,10 @@ use std::time::Duration;
 use placement::NodeId;
 use raft::{Progress, ProgressState, SnapshotStatus};
 
-use super::log::SnapshotWish;
-use super::replica::Replica;
-use super::turn::Turn;
+use super::offers::{Offers, retry_pause};
+use crate::group::log::SnapshotWish;
+use crate::group::raft_group::RaftGroup;
+use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId};
 use crate::message::{CopyFailure, CopyProgress};
 use crate::settings::Settings;
@@ -36,14 +36,14 @@ pub struct CopyState {
     pub next_attempt: Option<Time>,
 }
 
-/// The book.
+/// The transfers to the other replicas of a group.
 #[derive(Debug, Default)]
-pub(super) struct Copies {
-    copies: BTreeMap<ReplicaId, Copy>,
+pub(crate) struct Transfers {
+    by_replica: BTreeMap<ReplicaId, Transfer>,
 }
 
 #[derive(Clone, Debug)]
-struct Copy {
+struct Transfer {
     phase: Phase,
     /// Index of the snapshot that was last offered or taken.
     index: LogIndex,
@@ -79,10 +79,10 @@ struct Tracked {
     pending: Option<LogIndex>,
 }
 
-impl Copies {
+impl Transfers {
     /// The floor under truncation for a log of so many bytes.
     pub fn log_floor(&self, bytes: u64) -> Option<LogIndex> {
-        let kept = self.copies.values().filter(|copy| bytes <= copy.log_bytes_max);
+        let kept = self.by_replica.values().filter(|copy| bytes <= copy.log_bytes_max);
         kept.map(|copy| match copy.phase {
             Phase::Taking | Phase::Waiting { .. } => copy.index,
             Phase::CatchingUp { matched, .. } => matched,
@@ -92,7 +92,7 @@ impl Copies {
 
     /// Indexes of the snapshots that replicas take, or may soon go on with.
     pub fn files_wanted(&self, now: Time, keep: Duration) -> Vec<LogIndex> {
-        let wanted = self.copies.values().filter(|copy| match copy.phase {
+        let wanted = self.by_replica.values().filter(|copy| match copy.phase {
             Phase::Taking => true,
             Phase::Waiting { .. } => now.since(copy.heard) < keep,
             Phase::CatchingUp { .. } => false,
@@ -102,7 +102,7 @@ impl Copies {
 
     /// What each replica is to be offered, where not simply the newest snapshot.
     pub fn wishes(&self, now: Time) -> BTreeMap<ReplicaId, SnapshotWish> {
-        let wishes = self.copies.iter().filter_map(|(replica, copy)| match copy.phase {
+        let wishes = self.by_replica.iter().filter_map(|(replica, copy)| match copy.phase {
             Phase::Taking => Some((*replica, SnapshotWish::None)),
             Phase::Waiting { until } if now < until => Some((*replica, SnapshotWish::None)),
             Phase::Waiting { .. } => Some((*replica, SnapshotWish::At(copy.index))),
@@ -112,7 +112,7 @@ impl Copies {
     }
 
     fn state_of(&self, replica: ReplicaId) -> Option<CopyState> {
-        let copy = self.copies.get(&replica)?;
+        let copy = self.by_replica.get(&replica)?;
         Some(CopyState {
             bytes_done: copy.bytes_done,
             bytes_total: copy.bytes_total,
@@ -125,8 +125,8 @@ impl Copies {
         })
     }
 
-    fn entry(&mut self, replica: ReplicaId, turn_now: Time, settings: &Settings) -> &mut Copy {
-        self.copies.entry(replica).or_insert_with(|| Copy {
+    fn entry(&mut self, replica: ReplicaId, turn_now: Time, settings: &Settings) -> &mut Transfer {
+        self.by_replica.entry(replica).or_insert_with(|| Transfer {
             phase: Phase::Waiting { until: Time::ZERO },
             index: LogIndex(0),
             bytes_done: 0,
@@ -140,15 +140,7 @@ impl Copies {
     }
 }
 
-/// The pause after a failure that so many failures came before.
-pub(super) fn retry_pause(failures: u32, settings: &Settings) -> Duration {
-    /// Enough to reach any sensible limit, few enough not to overflow.
-    const DOUBLINGS_MAX: u32 = 16;
-    let pause = settings.copy_retry_min * (1 << failures.min(DOUBLINGS_MAX));
-    pause.min(settings.copy_retry_max)
-}
-
-impl Copy {
+impl Transfer {
     /// An attempt began, of which the leader knows that much.
     fn taking(&mut self, progress: CopyProgress, now: Time) {
         if self.phase != Phase::Taking || self.index != progress.index {
@@ -178,87 +170,97 @@ impl Copy {
     }
 }
 
-impl<R> Replica<R> {
+impl Transfers {
     /// How the copy to a replica stands; none if it needs none, or if this replica does not lead.
     #[must_use]
-    pub fn copy_of(&self, replica: ReplicaId) -> Option<CopyState> {
-        if !self.is_leader() {
+    pub fn to(&self, raft: &RaftGroup, replica: ReplicaId) -> Option<CopyState> {
+        if !raft.is_leader() {
             return None;
         }
-        self.snapshots.copies.state_of(replica)
+        self.state_of(replica)
     }
 
     /// How all copies stand; none if this replica does not lead.
     #[must_use]
-    pub fn copies(&self) -> Vec<(ReplicaId, CopyState)> {
-        let known = self.snapshots.copies.copies.keys();
-        known.filter_map(|replica| Some((*replica, self.copy_of(*replica)?))).collect()
+    pub fn all(&self, raft: &RaftGroup) -> Vec<(ReplicaId, CopyState)> {
+        let known = self.by_replica.keys();
+        known.filter_map(|replica| Some((*replica, self.to(raft, *replica)?))).collect()
     }
 
     /// Tries the copies that wait for their next attempt at once: what stood in their way may be
     /// gone. Their failures so far stay known.
-    pub fn retry_copies(&mut self, now: Time) {
-        for copy in self.snapshots.copies.copies.values_mut() {
+    pub fn retry(&mut self, raft: &mut RaftGroup, now: Time) {
+        for copy in self.by_replica.values_mut() {
             if let Phase::Waiting { until } = &mut copy.phase {
                 *until = now.min(*until);
                 copy.failures = 0;
             }
         }
-        self.publish_wishes(now);
+        self.publish_wishes(raft, now);
     }
 
     /// A replica took a chunk of a snapshot from this node.
-    pub fn snapshot_progress(&mut self, to: NodeId, bytes: u64, now: Time) {
-        let members = &self.configuration().members;
+    pub fn chunk_served(
+        &mut self,
+        raft: &RaftGroup,
+        offers: &mut Offers,
+        to: NodeId,
+        bytes: u64,
+        now: Time,
+    ) {
+        let members = &raft.configuration().members;
         let replica = members.iter().find(|member| member.node == to).map(|it| it.replica);
-        let copies = &mut self.snapshots.copies.copies;
+        let copies = &mut self.by_replica;
         match replica.and_then(|replica| copies.get_mut(&replica)) {
             Some(copy) if copy.phase == Phase::Taking => {
                 copy.heard = now;
                 copy.bytes_done = bytes.min(copy.bytes_total);
                 let index = copy.index;
-                self.offer_used(index, now);
+                offers.note_used(index, now);
             }
             // Not the leader's book, but this node's file: which one is not worth telling.
             Some(_) | None => {
-                for snapshot in self.log().offered_snapshots().to_vec() {
-                    self.offer_used(LogIndex(snapshot.get_metadata().index), now);
+                for snapshot in raft.log().offered_snapshots().to_vec() {
+                    offers.note_used(LogIndex(snapshot.get_metadata().index), now);
                 }
             }
         }
     }
 
     /// A replica says that it is taking a snapshot, from here or elsewhere.
-    pub fn snapshot_taking(
+    pub fn progress_reported<R>(
         &mut self,
+        raft: &mut RaftGroup,
         replica: ReplicaId,
         progress: CopyProgress,
         turn: &Turn<'_, R>,
     ) {
-        let Some(tracked) = self.raw.raft.prs().get(replica.get()) else { return };
+        let Some(tracked) = raft.raw.raft.prs().get(replica.get()) else { return };
         // What the log does not go on from is of no use: another one will be offered.
-        let useful = progress.index >= self.log().record.truncated.index
+        let useful = progress.index >= raft.log().record.truncated.index
             && progress.index.get() > tracked.matched;
-        if !self.is_leader() || !useful {
+        if !raft.is_leader() || !useful {
             return;
         }
-        let copy = self.snapshots.copies.entry(replica, turn.now, turn.settings);
+        let copy = self.entry(replica, turn.now, turn.settings);
         copy.taking(progress, turn.now);
-        self.publish_wishes(turn.now);
+        self.publish_wishes(raft, turn.now);
     }
 
     /// A replica gave up taking a snapshot: it will be offered one again.
-    pub fn snapshot_failed(
+    pub fn failed<R>(
         &mut self,
+        raft: &mut RaftGroup,
+        offers: &mut Offers,
         replica: ReplicaId,
         reason: CopyFailure,
         turn: &mut Turn<'_, R>,
     ) {
-        if !self.is_leader() || self.raw.raft.prs().get(replica.get()).is_none() {
+        if !raft.is_leader() || raft.raw.raft.prs().get(replica.get()).is_none() {
             return;
         }
-        let truncated = self.log().record.truncated.index;
-        let copy = self.snapshots.copies.entry(replica, turn.now, turn.settings);
+        let truncated = raft.log().record.truncated.index;
+        let copy = self.entry(replica, turn.now, turn.settings);
         let index = copy.index;
         let reason = match reason {
             // Its file was of no use any more once the log did not go on from it.
@@ -276,64 +278,57 @@ impl<R> Replica<R> {
         };
         copy.failed(reason, turn.now, turn.settings);
         if file_is_bad {
-            self.drop_offer_at(index, turn);
+            offers.drop_at(raft, index, turn);
         }
-        self.raw.report_snapshot(replica.get(), SnapshotStatus::Failure);
-        self.publish_wishes(turn.now);
+        raft.raw.report_snapshot(replica.get(), SnapshotStatus::Failure);
+        self.publish_wishes(raft, turn.now);
     }
 
     /// Brings the book up to date with what raft-rs knows.
-    pub(super) fn tick_copies(&mut self, turn: &mut Turn<'_, R>) {
-        let has_copies = !self.snapshots.copies.copies.is_empty();
-        if !self.is_leader() {
-            self.snapshots.offers.leads_since = None;
+    pub fn tick<R>(&mut self, raft: &mut RaftGroup, offers: &mut Offers, turn: &mut Turn<'_, R>) {
+        let has_copies = !self.by_replica.is_empty();
+        if !raft.is_leader() {
+            offers.note_role(false, turn.now);
             if has_copies {
-                self.snapshots.copies.copies.clear();
-                self.publish_wishes(turn.now);
+                self.by_replica.clear();
+                self.publish_wishes(raft, turn.now);
             }
             return;
         }
-        self.snapshots.offers.leads_since.get_or_insert(turn.now);
+        offers.note_role(true, turn.now);
         let takes_one = |it: &Progress| it.state == ProgressState::Snapshot;
-        if !has_copies && !self.raw.raft.prs().iter().any(|(_, it)| takes_one(it)) {
+        if !has_copies && !raft.raw.raft.prs().iter().any(|(_, it)| takes_one(it)) {
             return;
         }
-        let tracked: Vec<Tracked> = self.tracked();
+        let tracked: Vec<Tracked> = tracked(raft);
         let known = |replica: &ReplicaId| tracked.iter().any(|it| it.replica == *replica);
-        self.snapshots.copies.copies.retain(|replica, _| known(replica));
+        self.by_replica.retain(|replica, _| known(replica));
         for tracked in tracked {
-            if let Some(failure) = self.tick_copy(tracked, turn) {
-                self.snapshot_failed(tracked.replica, failure, turn);
+            if let Some(failure) = self.tick_one(raft, offers, tracked, turn) {
+                self.failed(raft, offers, tracked.replica, failure, turn);
             }
         }
-        self.publish_wishes(turn.now);
-    }
-
-    fn tracked(&self) -> Vec<Tracked> {
-        let followers = self.raw.raft.prs().iter().filter(|(id, _)| **id != self.id.get());
-        followers
-            .map(|(id, progress)| Tracked {
-                replica: ReplicaId(*id),
-                matched: LogIndex(progress.matched),
-                pending: (progress.state == ProgressState::Snapshot)
-                    .then_some(LogIndex(progress.pending_snapshot)),
-            })
-            .collect()
+        self.publish_wishes(raft, turn.now);
     }
 
     /// Brings the book up to date for one replica; returns why its copy has failed, if it has.
-    fn tick_copy(&mut self, tracked: Tracked, turn: &Turn<'_, R>) -> Option<CopyFailure> {
+    fn tick_one<R>(
+        &mut self,
+        raft: &mut RaftGroup,
+        offers: &Offers,
+        tracked: Tracked,
+        turn: &Turn<'_, R>,
+    ) -> Option<CopyFailure> {
         let Tracked { replica, matched, pending } = tracked;
-        let truncated = self.log().record.truncated.index;
-        let last = self.log().last();
+        let truncated = raft.log().record.truncated.index;
+        let last = raft.log().last();
         let offered = pending.map(|index| CopyProgress {
             index,
             bytes_done: 0,
-            bytes_total: self.offered_bytes(index).unwrap_or(0),
+            bytes_total: offers.bytes_at(index).unwrap_or(0),
         });
-        let copies = &mut self.snapshots.copies;
         if let Some(offered) = offered {
-            let copy = copies.entry(replica, turn.now, turn.settings);
+            let copy = self.entry(replica, turn.now, turn.settings);
             match copy.phase {
                 Phase::Taking => {}
                 Phase::Waiting { .. } => {
@@ -346,14 +341,14 @@ impl<R> Replica<R> {
                 }
             }
         }
-        let copy = copies.copies.get_mut(&replica)?;
+        let copy = self.by_replica.get_mut(&replica)?;
         match copy.phase {
             Phase::Taking if matched >= copy.index => {
                 copy.bytes_done = copy.bytes_total;
                 copy.phase = Phase::CatchingUp { matched, through: last };
                 if pending.is_some_and(|pending| pending > matched) {
                     // It took another snapshot than raft-rs has sent, which goes on from here.
-                    self.raw.report_snapshot(replica.get(), SnapshotStatus::Failure);
+                    raft.raw.report_snapshot(replica.get(), SnapshotStatus::Failure);
                 }
             }
             Phase::Taking if copy.index < truncated => {
@@ -364,17 +359,35 @@ impl<R> Replica<R> {
             }
             Phase::Taking => {}
             Phase::CatchingUp { through, .. } if matched >= through => {
-                copies.copies.remove(&replica);
+                self.by_replica.remove(&replica);
             }
             Phase::CatchingUp { through, .. } => {
                 copy.phase = Phase::CatchingUp { matched, through };
             }
             // It caught up through the log after all.
             Phase::Waiting { .. } if matched >= last => {
-                copies.copies.remove(&replica);
+                self.by_replica.remove(&replica);
             }
             Phase::Waiting { .. } => {}
         }
         None
     }
+
+    /// Tells the log what the book of copies says about offers.
+    pub fn publish_wishes(&self, raft: &mut RaftGroup, now: Time) {
+        let wishes = self.wishes(now);
+        raft.raw.mut_store().wish_snapshots(wishes);
+    }
+}
+
+fn tracked(raft: &RaftGroup) -> Vec<Tracked> {
+    let followers = raft.raw.raft.prs().iter().filter(|(id, _)| **id != raft.id.get());
+    followers
+        .map(|(id, progress)| Tracked {
+            replica: ReplicaId(*id),
+            matched: LogIndex(progress.matched),
+            pending: (progress.state == ProgressState::Snapshot)
+                .then_some(LogIndex(progress.pending_snapshot)),
+        })
+        .collect()
 }

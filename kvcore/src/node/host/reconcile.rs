@@ -2,19 +2,22 @@
 //! with what the view wants and takes the next step. It remembers nothing that a restart would
 //! lose, and a leader whose view is older than its group's configuration takes no step at all.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use migration::{Desired, GroupStep, Member, Move, Next, Observed, Stage, Step, reconcile};
-use placement::{NodeId, PartitionId};
+use migration::{Desired, GroupStep, Move, Next, Observed, Stage, Step, reconcile};
+use placement::NodeId;
 
-use super::core::Core;
-use crate::cluster::{ClusterState, Survivor, is_comparison_wanted};
+use super::Host;
+use super::desired::OpenMove;
+use crate::cluster::{ClusterState, is_comparison_wanted};
+use crate::configuration::Member;
 use crate::event::Effect;
 use crate::faults::Hold;
-use crate::group::{ConfigurationChange, RANK_MAX, Replica, Turn};
+use crate::group::{Birth, ConfigurationChange, RANK_MAX, Turn};
 use crate::ids::{GroupId, LogIndex, ReplicaId};
 use crate::message::{GroupReport, PeerMessage};
+use crate::settings::Settings;
 use crate::time::Time;
 
 /// Orders to destroy, and questions of replicas without a place, are repeated this often: they are
@@ -23,152 +26,63 @@ const REMINDERS_EVERY_HEARTBEATS: u32 = 1;
 /// Comparisons of digests that a node starts at a time: each scans a partition on every owner.
 const VERIFICATIONS_MAX: usize = 4;
 
-/// What the reconciler derives from the view and from answers.
-#[derive(Debug, Default)]
-pub(super) struct PartitionReconciler {
-    /// The open moves of each partition.
-    moves: BTreeMap<PartitionId, Vec<OpenMove>>,
-    /// Replicas that this node should hold and may have to create.
-    wanted_here: Vec<(GroupId, ReplicaId)>,
-    /// Some of them may not be here.
-    lacks_some: bool,
-    /// Replicas here that are alone left of their partitions.
-    survivors: Vec<(GroupId, Survivor)>,
-    /// Groups whose replica here has no place any more.
-    without_place: Vec<GroupId>,
-    /// Replicas whose data is destroyed, as their nodes said.
-    gone: BTreeMap<GroupId, BTreeSet<ReplicaId>>,
-    /// What group 0 was told last of each partition, and when.
-    told: BTreeMap<PartitionId, (Observed, Time)>,
-    next_reminder: Time,
-}
-
-#[derive(Clone, Debug)]
-struct OpenMove {
-    moved: Move,
-    /// Nodes that its plan gives up.
-    lost: Vec<NodeId>,
-}
-
-impl PartitionReconciler {
-    /// Derives everything anew from a view.
-    pub fn view_changed(&mut self, view: &ClusterState, node: NodeId) {
-        self.moves.clear();
-        self.wanted_here.clear();
-        for plan in &view.plans {
-            let lost: Vec<NodeId> = plan.lost().collect();
-            for moved in plan.moves.iter().filter(|moved| !moved.is_over()) {
-                let coming = moved.followers().find(|member| Some(*member) == moved.gain);
-                if let Some(gain) = coming.filter(|gain| gain.node == node) {
-                    let group = GroupId::of_partition(moved.partition);
-                    self.wanted_here.push((group, gain.replica));
-                }
-                let open = OpenMove { moved: moved.clone(), lost: lost.clone() };
-                self.moves.entry(moved.partition).or_default().push(open);
-            }
-        }
-        for group in view.groups() {
-            let here = view.members(group).iter().find(|member| member.node == node);
-            self.wanted_here.extend(here.map(|member| (group, member.replica)));
-        }
-        let recovered = view.recoveries.iter().flat_map(|recovery| recovery.survivors.keys());
-        let recovered: BTreeSet<PartitionId> = recovered.copied().collect();
-        let here = recovered.into_iter().filter_map(|partition| {
-            let (survivor, _) = view.survivor(partition)?;
-            let is_here = survivor.member.node == node;
-            is_here.then_some((GroupId::of_partition(partition), survivor))
-        });
-        self.survivors = here.collect();
-        self.lacks_some = true;
-        let moves = &self.moves;
-        self.told.retain(|partition, _| moves.contains_key(partition));
-        self.gone.retain(|group, _| group.partition().is_some_and(|it| moves.contains_key(&it)));
-    }
-
-    /// A replica here has ended: another may be wanted in its place.
-    pub fn replica_ended(&mut self) {
-        self.lacks_some = true;
-    }
-
-    pub fn survivors_here(&self) -> Vec<(GroupId, Survivor)> {
-        self.survivors.clone()
-    }
-
-    /// Whether a group has moves or another configuration than the view's.
-    fn is_unsettled<R>(&self, view: &ClusterState, replica: &Replica<R>) -> bool {
-        let now = replica.configuration();
-        let members = view.members(replica.group());
-        !self.moves_of(replica.group()).is_empty()
-            || now.is_joint()
-            || !now.learners.is_empty()
-            || now.voters.len() != members.len()
-            || !members.iter().all(|member| now.voters.contains(&member.replica))
-    }
-
-    fn moves_of(&self, group: GroupId) -> &[OpenMove] {
-        let partition = group.partition();
-        partition.and_then(|it| self.moves.get(&it)).map_or(&[], Vec::as_slice)
-    }
-}
-
-impl<R> Core<R> {
+impl<R> Host<R> {
     /// The view changed: replicas get their rank, and what has no place any more is found.
-    pub(super) fn follow_view(&mut self) {
+    pub fn follow_view(&mut self, settings: &Settings) {
         let Some(view) = self.view.clone() else { return };
-        self.reconciler.view_changed(&view, self.node);
-        self.reconciler.without_place.clear();
+        self.desired.view_changed(&view, self.node, |group| self.scope.has(group));
+        self.desired.without_place.clear();
         for replica in self.replicas.iter_mut() {
-            let group = replica.group();
-            let rank = view.members(group).iter().position(|it| it.replica == replica.id());
+            let group = replica.raft.group;
+            let rank = view.members(group).iter().position(|it| it.replica == replica.raft.id);
             let rank = rank.and_then(|rank| u8::try_from(rank).ok()).unwrap_or(RANK_MAX);
-            replica.set_rank(rank.min(RANK_MAX), &self.settings);
-            let moves = self.reconciler.moves_of(group).iter().map(|open| &open.moved);
-            if !view.has_place_by(moves, group, replica.id()) {
-                self.reconciler.without_place.push(group);
+            replica.leadership.set_rank(&mut replica.raft, rank.min(RANK_MAX), settings);
+            let moves = self.desired.moves_of(group).iter().map(|open| &open.moved);
+            if !view.has_place_by(moves, group, replica.raft.id) {
+                self.desired.without_place.push(group);
             }
-            if self.reconciler.is_unsettled(&view, replica) {
+            if self.desired.is_unsettled(&view, replica) {
                 replica.stir();
             }
         }
     }
 
-    /// What the groups that this tick looks after need of those that are led here.
-    pub(super) fn tick_groups(&mut self, looked_after: &[GroupId], turn: &mut Turn<'_, R>) {
-        let Some(view) = self.view.clone() else { return };
-        self.recover_partitions(&view, turn);
+    /// What the groups that this tick looks after need of those that are led here. Returns what group 0 should know.
+    pub fn reconcile(&mut self, turn: &mut Turn<'_, R>) -> Vec<GroupReport> {
+        let Some(view) = self.view.clone() else { return Vec::new() };
         self.create_wanted(&view, turn);
-        let remind = turn.now >= self.reconciler.next_reminder;
+        let remind = turn.now >= self.desired.next_reminder;
         if remind {
-            let pause = self.settings.node_heartbeat * REMINDERS_EVERY_HEARTBEATS;
-            self.reconciler.next_reminder = turn.now + pause;
+            let pause = turn.settings.node_heartbeat * REMINDERS_EVERY_HEARTBEATS;
+            self.desired.next_reminder = turn.now + pause;
             self.ask_about_places(&view, turn);
         }
         let mut reports = Vec::new();
-        for &group in looked_after {
+        for group in std::mem::take(&mut self.looked_after) {
             let Some(replica) = self.replicas.get_mut(group) else { continue };
-            if self.reconciler.is_unsettled(&view, replica) {
+            if self.desired.is_unsettled(&view, replica) {
                 replica.stir();
-                if replica.is_leader() && replica.may_serve(turn) {
+                if replica.raft.is_leader() && replica.raft.may_serve(turn) {
                     reports.extend(self.drive_group(&view, group, remind, turn));
                 }
             }
         }
-        self.report(&view, reports, turn);
+        reports
     }
 
     fn create_wanted(&mut self, view: &ClusterState, turn: &mut Turn<'_, R>) {
-        if !std::mem::take(&mut self.reconciler.lacks_some) {
+        if !std::mem::take(&mut self.desired.lacks_some) {
             return;
         }
-        for place in 0..self.reconciler.wanted_here.len() {
-            let (group, replica) = self.reconciler.wanted_here[place];
+        for place in 0..self.desired.wanted_here.len() {
+            let (group, replica) = self.desired.wanted_here[place];
             if self.replicas.get(group).is_some() {
                 continue;
             }
             let members = view.members(group);
             let rank = members.iter().position(|it| it.replica == replica);
             let rank = rank.and_then(|rank| u8::try_from(rank).ok()).unwrap_or(RANK_MAX);
-            self.create_later_replica(group, replica, rank.min(RANK_MAX), turn);
+            self.create_replica(group, replica, rank.min(RANK_MAX), Birth::Later, turn);
         }
     }
 
@@ -180,20 +94,20 @@ impl<R> Core<R> {
         remind: bool,
         turn: &mut Turn<'_, R>,
     ) -> Option<GroupReport> {
-        let moves: Vec<OpenMove> = self.reconciler.moves_of(group).to_vec();
+        let moves: Vec<OpenMove> = self.desired.moves_of(group).to_vec();
         let observed = self.observed(group, turn.now)?;
         let at_leisure = moves.iter().all(|open| is_at_leisure(&open.moved));
         let replica = self.replicas.get_mut(group)?;
         replica.set_leisure(at_leisure, turn);
-        let is_current = view.revision >= replica.configuration().revision;
-        let term = replica.term();
+        let is_current = view.revision >= replica.raft.configuration().revision;
+        let term = replica.raft.term();
         if is_current {
             // Of the view's moves only those of the group are looked at: every leader does this at every tick.
             let desired = match group.partition() {
                 Some(_) => Desired::of(view.members(group), moves.iter().map(|open| &open.moved)),
                 None => view.desired(group),
             };
-            let desired = desired.beside(&replica.configuration().members);
+            let desired = desired.beside(&replica.raft.configuration().members);
             let step = match reconcile(&desired, &observed) {
                 Next::Step(step) => Some(step),
                 Next::Wait(_) if turn.faults.publish_unverified() => {
@@ -211,23 +125,23 @@ impl<R> Core<R> {
         }
         let partition = group.partition()?;
         // Every write moves some position on, which is no news as long as no move waits for it.
-        let is_news = self.reconciler.told.get(&partition).is_none_or(|(told, at)| {
+        let is_news = self.desired.told.get(&partition).is_none_or(|(told, at)| {
             (!at_leisure && *told != observed)
-                || turn.now.since(*at) >= self.settings.node_heartbeat
+                || turn.now.since(*at) >= turn.settings.node_heartbeat
         });
         if moves.is_empty() || !is_news {
             return None;
         }
-        self.reconciler.told.insert(partition, (observed.clone(), turn.now));
+        self.desired.told.insert(partition, (observed.clone(), turn.now));
         Some(GroupReport { partition, term, observed })
     }
 
     /// The facts of a group that this node leads.
     fn observed(&self, group: GroupId, now: Time) -> Option<Observed> {
         let none = BTreeSet::new();
-        let gone = self.reconciler.gone.get(&group).unwrap_or(&none);
+        let gone = self.desired.gone.get(&group).unwrap_or(&none);
         let replica = self.replicas.get(group)?;
-        Some(replica.observed(|node| node == self.node || self.is_fit(node, now), gone, now))
+        Some(replica.observed(|node| node == self.node || self.peers.is_fit(node, now), gone, now))
     }
 
     fn take_step(&mut self, group: GroupId, step: GroupStep, turn: &mut Turn<'_, R>) {
@@ -237,9 +151,16 @@ impl<R> Core<R> {
             GroupStep::AddLearner(member) => ConfigurationChange::AddLearner(member),
             GroupStep::Swap { promote, demote } => {
                 let stays = |id: &ReplicaId| !demote.contains(id);
-                let voters = replica.configuration().voters.iter().copied().filter(stays);
+                let voters = replica.raft.configuration().voters.iter().copied().filter(stays);
                 let voters: Vec<ReplicaId> = voters.chain(promote.iter().copied()).collect();
-                if demote.len() > promote.len() && !replica.have_just_answered(&voters, turn) {
+                if demote.len() > promote.len()
+                    && !replica.changes.have_just_answered(
+                        &mut replica.raft,
+                        &mut replica.proposer,
+                        &voters,
+                        turn,
+                    )
+                {
                     return;
                 }
                 ConfigurationChange::Swap { promote, demote }
@@ -247,11 +168,18 @@ impl<R> Core<R> {
             GroupStep::LeaveJoint => ConfigurationChange::LeaveJoint,
             GroupStep::Remove(replica) => ConfigurationChange::Remove(replica),
             GroupStep::HandOver(to) => {
-                replica.transfer(to, None, turn);
+                replica.leadership.transfer(&mut replica.raft, to, None, turn);
                 return;
             }
         };
-        replica.propose_change(&change, revision, turn);
+        replica.changes.propose(
+            &mut replica.raft,
+            &replica.leadership,
+            &mut replica.proposer,
+            &change,
+            revision,
+            turn,
+        );
     }
 
     /// Whether a test holds this step back.
@@ -278,7 +206,7 @@ impl<R> Core<R> {
         }
         let open = moves.iter().map(|open| (&open.moved, open.lost.as_slice()));
         let wanted = is_comparison_wanted(view.members(group), open, observed);
-        let busy = self.replicas.iter().filter(|it| it.is_verifying()).count();
+        let busy = self.replicas.iter().filter(|it| it.verifier.is_busy()).count();
         if !wanted || busy >= VERIFICATIONS_MAX {
             return;
         }
@@ -287,8 +215,14 @@ impl<R> Core<R> {
             member.replica != observed.leader
                 && observed.is_close(member.replica, migration::LAG_MAX)
         };
-        let asked = replica.configuration().members.iter().filter(close).copied().collect();
-        replica.start_verification(asked, turn);
+        let asked = replica.raft.configuration().members.iter().filter(close).copied().collect();
+        replica.verifier.start(
+            &mut replica.raft,
+            &replica.leadership,
+            &mut replica.proposer,
+            asked,
+            turn,
+        );
     }
 
     /// Tells the holders of condemned replicas to destroy them, again and again until they have.
@@ -302,7 +236,7 @@ impl<R> Core<R> {
         let condemned = moves.iter().filter_map(|open| open.moved.condemned());
         for member in condemned.filter(|member| !view.is_barred(member.node)) {
             let gone =
-                self.reconciler.gone.get(&group).is_some_and(|gone| gone.contains(&member.replica));
+                self.desired.gone.get(&group).is_some_and(|gone| gone.contains(&member.replica));
             if gone {
                 continue;
             }
@@ -344,19 +278,19 @@ impl<R> Core<R> {
         subject: ReplicaId,
     ) -> Option<LogIndex> {
         let replica = self.replicas.get(group)?;
-        let now = replica.configuration();
-        let proven = replica.leads_with_authority()
-            && !replica.has_pending_change()
+        let now = replica.raft.configuration();
+        let proven = replica.raft.leads_with_authority()
+            && !replica.raft.has_pending_change()
             && view.has_removed(group, now, subject);
         proven.then_some(now.changed_at)
     }
 
     /// A replica here that the view gives no place asks its group whether it was removed.
     fn ask_about_places(&mut self, view: &ClusterState, turn: &mut Turn<'_, R>) {
-        for group in self.reconciler.without_place.clone() {
-            let Some(replica) = self.replicas.get(group).map(Replica::id) else { continue };
+        for group in self.desired.without_place.clone() {
+            let Some(replica) = self.replicas.get(group).map(|it| it.raft.id) else { continue };
             // Where a partition went on from a replica that is to go, that one leads until others can.
-            let moves = self.reconciler.moves_of(group).iter();
+            let moves = self.desired.moves_of(group).iter();
             let going = moves.filter_map(|open| open.moved.condemned());
             let others = view.participants(group).into_iter().chain(going);
             for member in others.filter(|it| it.node != self.node) {
@@ -367,7 +301,7 @@ impl<R> Core<R> {
     }
 
     /// A replica elsewhere asks whether it was removed.
-    pub(super) fn orphan(
+    pub fn orphan(
         &mut self,
         from: NodeId,
         group: GroupId,
@@ -381,7 +315,7 @@ impl<R> Core<R> {
     }
 
     /// A leader orders a replica here to be destroyed, on the proof of a committed change.
-    pub(super) fn destroy(
+    pub fn destroy(
         &mut self,
         from: NodeId,
         group: GroupId,
@@ -400,22 +334,8 @@ impl<R> Core<R> {
     }
 
     /// A replica's node says that it is barred and its data destroyed.
-    pub(super) fn replica_destroyed(&mut self, group: GroupId, replica: ReplicaId) {
-        self.reconciler.gone.entry(group).or_default().insert(replica);
-    }
-
-    fn report(&mut self, view: &ClusterState, reports: Vec<GroupReport>, turn: &mut Turn<'_, R>) {
-        if reports.is_empty() {
-            return;
-        }
-        for member in view.participants(GroupId::CLUSTER) {
-            if member.node == self.node {
-                self.note_reports(reports.clone(), turn.now);
-            } else {
-                let message = PeerMessage::Report(reports.clone());
-                turn.effects.push(Effect::Send { to: member.node, message });
-            }
-        }
+    pub fn replica_destroyed(&mut self, group: GroupId, replica: ReplicaId) {
+        self.desired.gone.entry(group).or_default().insert(replica);
     }
 }
 

@@ -5,7 +5,7 @@ use crate::group::Replica;
 use crate::ids::GroupId;
 
 /// The replicas, in the order of their groups.
-pub(super) struct Replicas<R> {
+pub(in crate::node) struct Replicas<R> {
     /// Boxed: each is kilobytes long.
     places: Vec<Option<Box<Replica<R>>>>,
     count: usize,
@@ -28,7 +28,7 @@ impl<R> Replicas<R> {
 
     /// Adds a replica in place of any other of its group.
     pub fn insert(&mut self, replica: Replica<R>) {
-        let place = place(replica.group());
+        let place = place(replica.raft.group);
         if self.places.len() <= place {
             self.places.resize_with(place + 1, || None);
         }

@@ -1,30 +1,51 @@
-//! A group as its leader sees it.
+//! What a replica reports to the rest of the node.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use migration::{Copy, CopyTrouble, Follower, Member, Observed};
+use migration::{Copy, CopyTrouble, Follower, Observed};
 use placement::NodeId;
-use raft::ProgressState;
+use raft::{ProgressState, StateRole};
 
-use super::replica::Replica;
+use super::Replica;
+use crate::configuration::Member;
+use crate::group::summary::{GroupSummary, Role};
 use crate::ids::{LogIndex, ReplicaId};
 use crate::message::CopyFailure;
 use crate::time::Time;
 
-/// A follower that has answered within this time is alive: five heartbeats.
-const HEARD_WITHIN: Duration = Duration::from_secs(1);
-
-/// Voters of a group, summed up.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Voters {
-    /// Those that live and are caught up.
-    pub healthy: usize,
-    /// Log entries that they lack.
-    pub backlog: u64,
-}
-
 impl<R> Replica<R> {
+    pub fn summary(&self) -> GroupSummary {
+        let log = self.raft.log();
+        let role = match self.raft.raw.raft.state {
+            StateRole::Leader => Role::Leader,
+            StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
+            StateRole::Follower if log.record.configuration.is_voter(self.raft.id) => {
+                Role::Follower
+            }
+            StateRole::Follower => Role::Learner,
+        };
+        GroupSummary {
+            group: self.raft.group,
+            replica: self.raft.id,
+            role,
+            leader: self.raft.leader_node(),
+            term: self.raft.term(),
+            commit: LogIndex(self.raft.raw.raft.raft_log.committed),
+            applied: log.progress.applied.index,
+            first: log.record.truncated.index.next(),
+            last: log.last(),
+            last_term: log.term_of(log.last()).unwrap_or_default(),
+            log_bytes: log.progress.log_bytes,
+            generation: log.record.generation,
+            configuration: log.record.configuration.clone(),
+            state: log.progress.state,
+            compared: self.verifier.compared(&self.raft),
+            difference: self.verifier.difference(&self.raft),
+            is_set_aside: self.raft.is_set_aside(),
+            is_disputed: self.prefix.is_disputed(),
+        }
+    }
+
     /// The facts of this leader's group. `is_fit` tells which nodes are well, `gone` which replicas
     /// have said that their data is destroyed.
     pub fn observed(
@@ -33,13 +54,13 @@ impl<R> Replica<R> {
         gone: &BTreeSet<ReplicaId>,
         now: Time,
     ) -> Observed {
-        let configuration = self.configuration();
-        let others = configuration.members.iter().filter(|member| member.replica != self.id);
+        let configuration = self.raft.configuration();
+        let others = configuration.members.iter().filter(|member| member.replica != self.raft.id);
         let learners = configuration.learners.iter().chain(&configuration.learners_next);
         Observed {
-            leader: self.id,
-            last: LogIndex(self.raw.raft.raft_log.last_index()),
-            committed: LogIndex(self.raw.raft.raft_log.committed),
+            leader: self.raft.id,
+            last: LogIndex(self.raft.raw.raft.raft_log.last_index()),
+            committed: LogIndex(self.raft.raw.raft.raft_log.committed),
             voters: configuration.voters.clone(),
             outgoing: configuration.voters_outgoing.clone(),
             learners: learners.copied().collect(),
@@ -50,42 +71,20 @@ impl<R> Replica<R> {
         }
     }
 
-    /// How the voters do, for a summary over many groups.
-    pub fn voters_at_a_glance(&self, is_fit: impl Fn(NodeId) -> bool, now: Time) -> Voters {
-        let last = self.raw.raft.raft_log.last_index();
-        let mut voters = Voters::default();
-        let configuration = self.configuration();
-        for member in configuration.members.iter().filter(|it| configuration.is_voter(it.replica)) {
-            let progress = self.raw.raft.prs().get(member.replica.get());
-            let lacks = progress.map_or(last, |it| last.saturating_sub(it.matched));
-            let lives = member.replica == self.id
-                || (self.is_heard(member.replica, now) && is_fit(member.node));
-            let healthy = lives && lacks <= migration::LAG_MAX;
-            voters.healthy += usize::from(healthy);
-            voters.backlog += if member.replica == self.id { 0 } else { lacks };
-        }
-        voters
-    }
-
-    /// Whether a follower has answered this leader lately.
-    pub fn is_heard(&self, replica: ReplicaId, now: Time) -> bool {
-        self.heard.get(&replica).is_some_and(|at| now.since(*at) < HEARD_WITHIN)
-    }
-
     fn follower(&self, member: Member, is_fit: &impl Fn(NodeId) -> bool, now: Time) -> Follower {
-        let progress = self.raw.raft.prs().get(member.replica.get());
+        let progress = self.raft.raw.raft.prs().get(member.replica.get());
         let matched = progress.map_or(0, |it| it.matched);
         Follower {
             member,
             matched: LogIndex(matched),
-            active: self.is_heard(member.replica, now) && is_fit(member.node),
+            active: self.raft.is_heard(member.replica, now) && is_fit(member.node),
             copying: progress.is_some_and(|it| it.state == ProgressState::Snapshot),
             copy: self.copy_at(member.replica, now),
         }
     }
 
     fn copy_at(&self, replica: ReplicaId, now: Time) -> Copy {
-        let Some(copy) = self.copy_of(replica) else { return Copy::default() };
+        let Some(copy) = self.transfers.to(&self.raft, replica) else { return Copy::default() };
         let trouble = copy.last_failure.map(|failure| match failure {
             CopyFailure::DiskFull => CopyTrouble::DiskFull,
             CopyFailure::FellOffTheLog { .. } => CopyTrouble::FellOff,

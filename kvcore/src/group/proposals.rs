@@ -1,0 +1,147 @@
+//! Entries that this replica has proposed, until their commands are answered.
+
+use std::collections::VecDeque;
+
+use super::turn::Turn;
+use crate::cluster::ClusterOutcome;
+use crate::event::{Effect, Refusal, Reply, Steps};
+use crate::ids::{LogIndex, Term};
+use crate::partition::WriteOutcome;
+use crate::time::Time;
+
+/// An entry that this replica proposed.
+#[derive(Debug)]
+pub(crate) struct Proposal<R> {
+    pub index: LogIndex,
+    pub term: Term,
+    pub replies: Vec<Option<R>>,
+    /// When it was proposed.
+    pub at: Time,
+    /// When it was durable on this node.
+    pub synced: Option<Time>,
+}
+
+/// Entries that this replica proposed and that are not resolved.
+#[derive(Debug)]
+pub(crate) struct Proposals<R> {
+    /// Those of the current leadership, by index.
+    current: VecDeque<Proposal<R>>,
+    /// Those of earlier leaderships. They are resolved by what is applied at their index, or by the
+    /// first entry of a later term that is applied: until then, an entry that was overwritten here
+    /// can still be committed from another replica's log.
+    orphans: Vec<Proposal<R>>,
+}
+
+impl<R> Default for Proposals<R> {
+    fn default() -> Self {
+        Self { current: VecDeque::new(), orphans: Vec::new() }
+    }
+}
+
+/// What became of the commands of an entry.
+pub(crate) enum Outcomes {
+    /// One outcome per command of a partition.
+    Partition(Vec<WriteOutcome>),
+    /// One outcome per command of group 0.
+    Cluster(Vec<ClusterOutcome>),
+    /// A configuration change was applied.
+    Changed,
+    /// An empty entry: a new leader's, or a configuration change that was refused.
+    Nothing,
+}
+
+impl<R> Proposals<R> {
+    pub fn push(&mut self, proposal: Proposal<R>) {
+        self.current.push_back(proposal);
+    }
+
+    /// This node's log is durable up to an index.
+    pub fn note_synced(&mut self, through: LogIndex, now: Time) {
+        let covered = self.current.iter_mut().rev().skip_while(|it| it.index > through);
+        for proposal in covered.take_while(|it| it.synced.is_none()) {
+            proposal.synced = Some(now);
+        }
+    }
+
+    /// The replica does not lead any more.
+    pub fn orphan_all(&mut self) {
+        self.orphans.extend(self.current.drain(..));
+    }
+
+    /// Answers what the entry applied at this place decides.
+    pub fn resolve(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        outcomes: &Outcomes,
+        turn: &mut Turn<'_, R>,
+    ) {
+        while self.current.front().is_some_and(|proposal| proposal.index <= index) {
+            let proposal = self.current.pop_front().expect("it has a front");
+            answer(proposal, index, term, outcomes, turn);
+        }
+        if self.orphans.is_empty() {
+            return;
+        }
+        // Terms never go down along a log: after this entry none of an earlier term can follow.
+        let (resolved, orphans) = std::mem::take(&mut self.orphans)
+            .into_iter()
+            .partition(|it| it.index <= index || it.term < term);
+        self.orphans = orphans;
+        let resolved: Vec<Proposal<R>> = resolved;
+        for proposal in resolved {
+            answer(proposal, index, term, outcomes, turn);
+        }
+    }
+
+    /// A snapshot took the place of the log up to an index: what became of the entries before it
+    /// cannot be known here.
+    pub fn forget_through(&mut self, index: LogIndex, turn: &mut Turn<'_, R>) {
+        self.orphan_all();
+        let (gone, orphans) =
+            std::mem::take(&mut self.orphans).into_iter().partition(|it| it.index <= index);
+        self.orphans = orphans;
+        let gone: Vec<Proposal<R>> = gone;
+        for proposal in gone {
+            turn.reply_all(proposal.replies.into_iter().flatten(), &Reply::Unknown);
+        }
+    }
+
+    /// The replica ends: nothing more can be known.
+    pub fn abandon(&mut self, turn: &mut Turn<'_, R>) {
+        self.orphan_all();
+        for proposal in std::mem::take(&mut self.orphans) {
+            turn.reply_all(proposal.replies.into_iter().flatten(), &Reply::Unknown);
+        }
+    }
+}
+
+fn answer<R>(
+    proposal: Proposal<R>,
+    index: LogIndex,
+    term: Term,
+    outcomes: &Outcomes,
+    turn: &mut Turn<'_, R>,
+) {
+    if proposal.term != term || proposal.index != index {
+        let overwritten = Reply::Refused(Refusal::Overwritten);
+        turn.reply_all(proposal.replies.into_iter().flatten(), &overwritten);
+        return;
+    }
+    let synced = proposal.synced.unwrap_or(turn.now);
+    let steps = Some(Steps { proposed: proposal.at, synced, committed: turn.now });
+    for (position, reply) in proposal.replies.into_iter().enumerate() {
+        let Some(to) = reply else { continue };
+        let reply = match outcomes {
+            Outcomes::Partition(outcomes) => outcomes
+                .get(position)
+                .map_or(Reply::Unknown, |outcome| Reply::Written(outcome.clone())),
+            Outcomes::Cluster(outcomes) => outcomes
+                .get(position)
+                .map_or(Reply::Unknown, |outcome| Reply::Cluster(outcome.clone())),
+            Outcomes::Changed => Reply::Done,
+            Outcomes::Nothing => Reply::Refused(Refusal::NotNow),
+        };
+        turn.effects.push(Effect::Reply { to, reply, steps });
+    }
+}

@@ -1,0 +1,208 @@
+//! Applies committed entries and snapshots.
+
+use std::sync::Arc;
+
+use protobuf::Message as _;
+use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Snapshot};
+
+use super::Replica;
+use crate::cluster::ClusterOutcome;
+use crate::codec;
+use crate::event::Effect;
+use crate::group::change::ChangeContext;
+use crate::group::machine::{Machine, undecodable};
+use crate::group::proposals::Outcomes;
+use crate::group::rows::Unavailable;
+use crate::group::snapshot::ClusterSnapshot;
+use crate::group::turn::Turn;
+use crate::group::{change, prefix};
+use crate::ids::{LogIndex, LogPosition, Term};
+use crate::partition::WriteOutcome;
+use crate::storage::{Store, StoreError, Unreadable, WriteOp};
+
+impl<R> Replica<R> {
+    /// Applies what is committed as far as this turn takes it; the rest waits for the next one.
+    pub(super) fn apply<S: Store>(
+        &mut self,
+        turn: &mut Turn<'_, R>,
+        disk: &S,
+    ) -> Result<(), StoreError> {
+        while !self.verifier.is_at_boundary()
+            && !self.machine.has_its_share(turn)
+            && !self.machine.is_parked()
+            && let Some(entry) = self.machine.committed.pop_front()
+        {
+            if self.raft.is_damaged() {
+                // What is missing comes with a snapshot.
+                self.machine.committed.clear();
+                break;
+            }
+            let position = LogPosition { index: LogIndex(entry.index), term: Term(entry.term) };
+            let applied = self.raft.log().progress.applied;
+            assert_eq!(
+                position.index,
+                applied.index.next(),
+                "entries are applied one after another"
+            );
+            assert!(position.term >= applied.term, "terms never go down along a log");
+            assert!(position.index <= self.raft.committed(), "only what is committed is applied");
+            let outcomes = match entry.get_entry_type() {
+                EntryType::EntryNormal if entry.data.is_empty() => Outcomes::Nothing,
+                EntryType::EntryNormal => match self.machine.apply_commands(
+                    &mut self.raft,
+                    &mut self.expiry,
+                    &mut self.retention,
+                    &entry,
+                    turn,
+                    disk,
+                )? {
+                    Ok(outcomes) => outcomes,
+                    Err(Unavailable::NotInMemory(row)) => {
+                        self.machine.committed.push_front(entry);
+                        self.machine.park(&self.raft, row, turn);
+                        break;
+                    }
+                    Err(Unavailable::Unreadable(Unreadable { reason })) => {
+                        self.cannot_apply(reason, turn);
+                        continue;
+                    }
+                },
+                EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
+                    self.apply_change(&entry, turn)?
+                }
+            };
+            prefix::note_tenure(&mut self.raft, &entry);
+            let progress = &mut self.raft.raw.mut_store().progress;
+            progress.applied = position;
+            progress.commit = progress.commit.max(position.index);
+            self.raft.progress_dirty = true;
+            self.proposer.proposals.resolve(position.index, position.term, &outcomes, turn);
+            self.truncate_if_decided(&outcomes, turn);
+            if !self.raft.configuration().contains(self.raft.id) {
+                self.ended = !turn.faults.removed_replica_votes();
+                self.machine.committed.clear();
+                break;
+            }
+            // A digest is of the state at one index: what follows waits for the next batch.
+            self.verifier.note_applied(&mut self.raft, position.index, &outcomes);
+        }
+        if let Machine::Partition { written } = &mut self.machine.kind
+            && self.machine.committed.is_empty()
+        {
+            written.prefetched.clear();
+        }
+        Ok(())
+    }
+
+    fn apply_change(
+        &mut self,
+        entry: &Entry,
+        turn: &mut Turn<'_, R>,
+    ) -> Result<Outcomes, StoreError> {
+        if LogIndex(entry.index) <= self.raft.configuration().changed_at {
+            // It was meant for a group that has lost its majority since.
+            return Ok(Outcomes::Changed);
+        }
+        let mut change = ConfChangeV2::default();
+        change.merge_from_bytes(&entry.data).map_err(|error| undecodable(entry, &error))?;
+        let context = if change.context.is_empty() {
+            ChangeContext::default()
+        } else {
+            codec::decode(&change.context).map_err(|error| undecodable(entry, &error))?
+        };
+        // No leader proposes what does not fit the configuration before it, but a node may be faulty. All replicas come
+        // to the same conclusion.
+        let Ok(conf_state) = self.raft.raw.apply_conf_change(&change) else {
+            return Ok(Outcomes::Nothing);
+        };
+        let learners = self.raft.configuration().learners.clone();
+        change::configuration_changed(&mut self.raft, &conf_state, &context, LogIndex(entry.index));
+        self.reads.end_lease(&self.raft);
+        // What a learner could wait for, a quorum may need from a voter.
+        let configuration = self.raft.configuration();
+        let promoted = learners.iter().filter(|it| !configuration.learners.contains(it));
+        for node in promoted.filter_map(|replica| configuration.node_of(*replica)) {
+            turn.learner_mail.release_group(node, self.raft.group, turn.effects);
+        }
+        Ok(Outcomes::Changed)
+    }
+
+    fn truncate_if_decided(&mut self, outcomes: &Outcomes, turn: &mut Turn<'_, R>) {
+        let through = match outcomes {
+            Outcomes::Partition(outcomes) => {
+                outcomes.iter().rev().find_map(|outcome| match outcome {
+                    WriteOutcome::Truncate(through) => Some(*through),
+                    WriteOutcome::Put(_)
+                    | WriteOutcome::Deleted(_)
+                    | WriteOutcome::ConditionFailed(_)
+                    | WriteOutcome::Verify
+                    | WriteOutcome::Scrub
+                    | WriteOutcome::Compared { .. }
+                    | WriteOutcome::Settled { .. }
+                    | WriteOutcome::NotTaken(_)
+                    | WriteOutcome::Expired
+                    | WriteOutcome::Ticked
+                    | WriteOutcome::EventsKept { .. }
+                    | WriteOutcome::EventsForgotten
+                    | WriteOutcome::Series(_)
+                    | WriteOutcome::Restored(_)
+                    | WriteOutcome::ReadOnly { .. }
+                    | WriteOutcome::ReadOnlySet(_) => None,
+                })
+            }
+            Outcomes::Cluster(outcomes) => {
+                outcomes.iter().rev().find_map(|outcome| match outcome {
+                    ClusterOutcome::Truncate(through) => Some(*through),
+                    ClusterOutcome::Done
+                    | ClusterOutcome::Refused(_)
+                    | ClusterOutcome::Planned(_) => None,
+                })
+            }
+            Outcomes::Changed | Outcomes::Nothing => None,
+        };
+        if let Some(through) = through {
+            self.raft.truncate_log(through, turn);
+        }
+    }
+
+    /// Puts a snapshot in place of everything this replica had.
+    pub fn install(&mut self, snapshot: &Snapshot, turn: &mut Turn<'_, R>) {
+        let metadata = snapshot.get_metadata();
+        let position = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
+        let group = self.raft.group;
+        self.machine.committed.clear();
+        let (from, to) = self.raft.raw.mut_store().restore(position);
+        turn.write(WriteOp::DropEntries { group, from, to });
+        match &mut self.machine.kind {
+            Machine::Cluster(state) => {
+                let carried: ClusterSnapshot = codec::decode(&snapshot.data)
+                    .expect("group 0's snapshots are checked when their frame is read");
+                let carried_state = Arc::new(carried.state);
+                turn.write(WriteOp::Cluster { state: Arc::clone(&carried_state) });
+                *state = Some(carried_state);
+                let record = &mut self.raft.raw.mut_store().record;
+                (record.configuration, record.tenures) = (carried.configuration, carried.tenures);
+            }
+            Machine::Partition { written } => {
+                written.clear();
+                let (generation, manifest) = self.incoming.take_complete();
+                let log = self.raft.raw.mut_store();
+                let old = log.record.generation;
+                assert!(generation > old, "data is installed beside what is current");
+                log.record.generation = generation;
+                log.record.configuration = manifest.configuration;
+                log.record.tenures = manifest.tenures;
+                log.progress.state = manifest.state;
+                self.expiry.forget();
+                let partition = group.partition().expect("group 0 has the other machine");
+                turn.after_sync.push(Effect::SweepGeneration { partition, generation: old });
+            }
+        }
+        self.raft.data_replaced(turn);
+        self.offers.drop_all(&mut self.raft, turn);
+        self.raft.record_dirty = true;
+        self.raft.progress_dirty = true;
+        self.proposer.forget_truncation();
+        self.proposer.proposals.forget_through(position.index, turn);
+    }
+}

@@ -1,0 +1,189 @@
+//! Taking from raft-rs what it wants done, until there is nothing left.
+
+use raft::eraftpb::Entry;
+
+use super::Replica;
+use crate::group::machine::Machine;
+use crate::group::prefetch;
+use crate::group::turn::Turn;
+use crate::ids::{LogIndex, ReplicaId, Term};
+use crate::storage::{Store, StoreError, WriteOp};
+use crate::time::Time;
+
+/// A group is left to its next turn after this many readies, so that others are served.
+const READIES_PER_TURN: usize = 32;
+
+impl<R> Replica<R> {
+    /// Carries out what raft-rs wants. Returns whether more is left for the next turn.
+    ///
+    /// # Errors
+    /// The store's error, which stops the node.
+    pub fn drive<S: Store>(
+        &mut self,
+        turn: &mut Turn<'_, R>,
+        disk: &S,
+    ) -> Result<bool, StoreError> {
+        self.stir();
+        self.raft.check_memory()?;
+        if self.verifier.is_at_boundary() {
+            return Ok(true);
+        }
+        self.apply(turn, disk)?;
+        self.raft.advance_applied();
+        self.proposer.propose_waiting(&mut self.raft, &self.leadership, &self.transfers, turn);
+        if !self.raft.is_leader() {
+            self.reads.refuse(&self.raft, turn);
+        }
+        self.reads.start_round(&mut self.raft, turn);
+        let mut readies = 0;
+        while !self.verifier.is_at_boundary() && self.raft.raw.has_ready() && !self.ended {
+            if readies == READIES_PER_TURN {
+                return Ok(true);
+            }
+            readies += 1;
+            self.take_ready(turn, disk)?;
+            self.reads.start_round(&mut self.raft, turn);
+        }
+        self.reads.release(&self.raft, turn);
+        self.fetches.start_wanted(&self.raft, turn);
+        self.offers.build_wanted(&mut self.raft, &self.machine, turn);
+        Ok((!self.machine.committed.is_empty() && !self.machine.is_parked())
+            || self.verifier.is_at_boundary())
+    }
+
+    /// Handles one ready, in this order:
+    fn take_ready<S: Store>(&mut self, turn: &mut Turn<'_, R>, disk: &S) -> Result<(), StoreError> {
+        self.prefix.begin_tenure(&mut self.raft, turn);
+        let mut ready = self.raft.raw.ready();
+        let role_changed = ready.ss().is_some()
+            || ready.hs().is_some_and(|hs| hs.term != self.raft.log().progress.term.get());
+
+        // 1. What must be on disk goes into the turn's batch.
+        if !ready.snapshot().is_empty() {
+            self.install(&ready.snapshot().clone(), turn);
+        }
+        self.append(ready.take_entries(), turn);
+        if let Some(hard_state) = ready.hs() {
+            let progress = &mut self.raft.raw.mut_store().progress;
+            let vote_before = (progress.term, progress.vote);
+            progress.term = Term(hard_state.term);
+            progress.vote = ReplicaId(hard_state.vote);
+            progress.commit = progress.commit.max(LogIndex(hard_state.commit));
+            if (progress.term, progress.vote) != vote_before {
+                self.vote_sync = Some(turn.sync);
+            }
+            self.raft.progress_dirty = true;
+        }
+
+        // 2. Readers may not miss what messages are about to tell others.
+        self.raft.gate.note_commit(LogIndex(self.raft.raw.raft.raft_log.committed));
+
+        // 3. A leader's messages may leave at once, all others wait for what they promise. A sole
+        // voter leads before its own vote is durable: its first messages wait as well.
+        let number = ready.number();
+        let must_sync = ready.must_sync();
+        let mut at_once = ready.take_messages();
+        let mut after_persist = ready.take_persisted_messages();
+        if self.vote_sync.is_some() {
+            after_persist.append(&mut at_once);
+        }
+        let committed = ready.take_committed_entries();
+        let confirmed = ready.take_read_states();
+        self.raft.raw.advance_append_async(ready);
+        for message in at_once {
+            self.send(message, turn);
+        }
+        self.hold(number, must_sync, after_persist, turn);
+
+        // 4. What is committed is applied, exactly once, in the same batch as its index.
+        self.machine.committed.extend(committed);
+        self.apply(turn, disk)?;
+        self.raft.advance_applied();
+
+        // 5. Rounds that a quorum has confirmed grant the lease and release reads.
+        if role_changed {
+            self.role_changed(turn);
+        }
+        for state in confirmed {
+            self.reads.round_confirmed(
+                &self.raft,
+                &self.leadership,
+                &state.request_ctx,
+                LogIndex(state.index),
+                turn,
+            );
+        }
+        Ok(())
+    }
+
+    fn append(&mut self, entries: Vec<Entry>, turn: &mut Turn<'_, R>) {
+        if entries.is_empty() {
+            return;
+        }
+        prefetch::warm(&self.raft, &entries, turn);
+        let group = self.raft.group;
+        let (beyond, terms_changed) = self.raft.raw.mut_store().append(&entries);
+        turn.write(WriteOp::Append { group, entries });
+        if let Some(old_last) = beyond {
+            let from = self.raft.log().last().next();
+            turn.write(WriteOp::DropEntries { group, from, to: old_last.next() });
+        }
+        self.raft.record_dirty |= terms_changed;
+    }
+
+    /// raft-rs says that leadership or term changed.
+    pub fn role_changed(&mut self, turn: &mut Turn<'_, R>) {
+        let led = self.leadership.term_led();
+        let leads = self.raft.is_leader().then(|| self.raft.term());
+        if led == leads {
+            return;
+        }
+        self.expiry.forget();
+        // A leadership that was lost and won again within a turn is another one, too.
+        if led.is_some() || leads.is_none() {
+            self.raft.gate.set_lease(Time::ZERO);
+            self.proposer.proposals.orphan_all();
+            self.proposer.refuse_waiting(&self.raft, turn);
+            self.reads.refuse(&self.raft, turn);
+            self.leadership.finish_transfer(turn);
+        }
+        self.leadership.note_role(leads, turn.now);
+    }
+
+    /// Ends the group's part of the turn: the last ops of the batch, and what readers see once it
+    /// is written.
+    pub fn end_turn(&mut self, turn: &mut Turn<'_, R>) {
+        let group = self.raft.group;
+        if self.raft.record_dirty {
+            turn.write(WriteOp::Replica { group, record: self.raft.log().record.clone() });
+            self.raft.record_dirty = false;
+        }
+        if self.raft.progress_dirty {
+            turn.write(WriteOp::Progress { group, progress: self.raft.log().progress });
+            self.raft.progress_dirty = false;
+        }
+        let generation = self.raft.log().record.generation;
+        if let Machine::Partition { written } = &mut self.machine.kind
+            && let Some(partition) = group.partition()
+        {
+            turn.batch.ops.extend(written.take(partition, generation));
+        }
+        self.verifier.ask_for_digest(&self.raft, turn);
+        self.raft.show_clock(turn);
+        let cache = turn.settings.log_cache_bytes as u64;
+        self.raft.raw.mut_store().trim(cache);
+    }
+
+    /// Tells readers what the batch just written made visible.
+    pub fn show_applied(&mut self) {
+        if self.raft.is_damaged() || self.raft.is_set_aside() {
+            // Readers take a replica that has applied nothing for one that is not there.
+            self.raft.gate.close();
+            return;
+        }
+        let log = self.raft.log();
+        self.raft.gate.note_applied(log.progress.applied.index, log.record.generation);
+        self.raft.gate.note_applied_clock(log.progress.state.clock_ms);
+        self.freshness.show_complete(&self.raft);
+    }
+}

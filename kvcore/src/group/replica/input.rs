@@ -1,0 +1,129 @@
+//! Messages on their way in.
+
+use placement::NodeId;
+use raft::eraftpb::{Message, MessageType};
+use raft::{INVALID_ID, INVALID_INDEX};
+
+use super::Replica;
+use crate::event::Effect;
+use crate::group::freshness::Beat;
+use crate::group::snapshot::Offered;
+use crate::group::turn::Turn;
+use crate::group::{plausible, throttle};
+use crate::ids::{Generation, GroupId, ReplicaId};
+use crate::message::CopyFailure;
+use crate::outline::Outline;
+
+impl<R> Replica<R> {
+    /// Takes a message from another replica.
+    pub fn step(&mut self, from: NodeId, mut message: Message, turn: &mut Turn<'_, R>) {
+        if message.to != self.raft.id.get() || message.from == 0 {
+            return;
+        }
+        if let Err(why) = plausible::check_message(&self.raft, self.is_log_proven, from, &message) {
+            turn.effects.push(Effect::MessageRefused { from, group: self.raft.group, why });
+            return;
+        }
+        if !self.prefix.admits(&self.raft, from, &message, turn) {
+            return;
+        }
+        self.raft.note_sender(ReplicaId(message.from), from);
+        if self.leadership.refuses(&message, turn) {
+            return;
+        }
+        if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.raft.is_log_durable() {
+            return;
+        }
+        if self.raft.has_forgotten(&message) {
+            return;
+        }
+        if message.get_msg_type() == MessageType::MsgAppend
+            && !message.entries.is_empty()
+            && throttle::refuses_entries(&self.raft, turn)
+        {
+            // As if they had been lost: the leader sends them again, and this replica catches up later.
+            // One that lacks what comes before them still says so, and a new leader's first entry, which is empty,
+            // is taken: without it there would be no reads either.
+            let empty = message.entries.iter().take_while(|entry| entry.data.is_empty()).count();
+            message.entries.truncate(empty);
+            message.commit = message.commit.min(message.index + empty as u64);
+        }
+        // Group 0's snapshot carries all that belongs to it.
+        if message.get_msg_type() == MessageType::MsgSnapshot && self.raft.group != GroupId::CLUSTER
+        {
+            match self.incoming.offered(&self.raft, &mut self.leadership, &message, turn) {
+                Offered::Outdated => {}
+                Offered::Begun(generation) if turn.faults.half_copy_readable() => {
+                    return self.snapshot_received(generation, Ok(()), turn);
+                }
+                Offered::Begun(_) | Offered::Ignored => return,
+            }
+        }
+        self.step_raft(message, turn);
+    }
+
+    /// Hands a message to raft-rs and notes a sign of life of the leader.
+    pub fn step_raft(&mut self, message: Message, turn: &mut Turn<'_, R>) {
+        let sender = message.from;
+        if self.raft.is_leader() && self.raft.configuration().contains(ReplicaId(sender)) {
+            self.raft.note_heard(ReplicaId(sender), turn.now);
+        }
+        let from_leader = matches!(
+            message.get_msg_type(),
+            MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
+        );
+        let term = message.term;
+        let beat = Beat::of(&message);
+        let follows = (!self.is_log_proven && message.get_msg_type() == MessageType::MsgAppend)
+            .then_some((message.index, message.log_term));
+        if self.raft.is_leader() && message.request_snapshot != INVALID_INDEX {
+            self.verifier.data_given_up(ReplicaId(sender));
+        }
+        throttle::step_sparing(&mut self.raft, message, turn);
+        if from_leader && self.raft.raw.raft.term == term && self.raft.raw.raft.leader_id == sender
+        {
+            self.leadership.heard_from_leader(turn.now);
+            self.is_log_proven |= follows
+                .is_some_and(|(index, term)| self.raft.raw.raft.raft_log.match_term(index, term));
+        }
+        if let Some(beat) = beat {
+            self.freshness.note_beat(&self.raft, &beat, turn.now);
+        }
+        self.leadership.pin_election_timeout(&mut self.raft, turn.settings);
+    }
+
+    /// The shell has taken a snapshot, or given up.
+    pub fn snapshot_received(
+        &mut self,
+        generation: Generation,
+        outcome: Result<(), CopyFailure>,
+        turn: &mut Turn<'_, R>,
+    ) {
+        if let Some(offer) = self.incoming.ended(&self.raft, generation, outcome, turn) {
+            self.step_raft(offer, turn);
+            self.incoming.discard_unused(&self.raft, generation, turn);
+        }
+    }
+
+    /// A replica asks for this leader's outline.
+    pub fn outline_requested(&self, from: NodeId, replica: ReplicaId, turn: &mut Turn<'_, R>) {
+        if self.vote_sync.is_none() {
+            self.prefix.outline_requested(&self.raft, from, replica, turn);
+        }
+    }
+
+    /// Compares this log with a leader's, and sets the replica aside if they contradict each other.
+    pub fn compare_logs(&mut self, leader: ReplicaId, theirs: &Outline, turn: &mut Turn<'_, R>) {
+        if !self.prefix.outline_arrived(&self.raft, &self.leadership, leader, theirs, turn) {
+            return;
+        }
+        let term = self.raft.raw.raft.term;
+        self.raft.raw.raft.become_follower(term, INVALID_ID);
+        self.raft.raw.mut_store().record.is_set_aside = true;
+        self.raft.record_dirty = true;
+        turn.sync_needed = true;
+        self.abandon(turn);
+        self.raft.gate.close();
+        turn.effects.push(Effect::SetAside { group: self.raft.group });
+    }
+}

@@ -1,0 +1,119 @@
+//! Messages on their way out: none leaves before what it promises is durable.
+
+use std::time::Duration;
+
+use raft::eraftpb::{Message, MessageType};
+
+use super::{Held, Replica};
+use crate::event::Effect;
+use crate::group::learner_mail::LEISURE;
+use crate::group::turn::Turn;
+use crate::ids::{LogIndex, ReplicaId, SyncId};
+use crate::message::PeerMessage;
+
+impl<R> Replica<R> {
+    /// Holds every message of a replica just born until it is durable.
+    pub fn hold_until(&mut self, sync: SyncId) {
+        self.held.push_back(Held { sync, ready: 0, messages: Vec::new() });
+    }
+
+    /// Whether something waits for this sync, which is the last one asked for.
+    pub fn waits_for(&self, sync: SyncId) -> bool {
+        self.held.back().is_some_and(|held| held.sync == sync)
+    }
+
+    /// Lets messages leave, or holds them until what came before them is durable.
+    pub(super) fn hold(
+        &mut self,
+        ready: u64,
+        must_sync: bool,
+        messages: Vec<raft::eraftpb::Message>,
+        turn: &mut Turn<'_, R>,
+    ) {
+        if must_sync {
+            turn.sync_needed = true;
+        }
+        let sync = if must_sync { Some(turn.sync) } else { self.held.back().map(|held| held.sync) };
+        let Some(sync) = sync else {
+            self.raft.raw.on_persist_ready(ready);
+            for message in messages {
+                self.send(message, turn);
+            }
+            return;
+        };
+        if turn.faults.send_before_persist() {
+            for message in messages {
+                self.send(message, turn);
+            }
+            self.held.push_back(Held { sync, ready, messages: Vec::new() });
+        } else {
+            self.held.push_back(Held { sync, ready, messages });
+        }
+    }
+
+    /// A sync is complete: what it covers may be spoken of.
+    pub fn synced(&mut self, sync: SyncId, turn: &mut Turn<'_, R>) {
+        let mut persisted = None;
+        self.vote_sync = self.vote_sync.filter(|vote| *vote > sync);
+        while self.held.front().is_some_and(|held| held.sync <= sync) {
+            let held = self.held.pop_front().expect("it has a front");
+            persisted = Some(held.ready);
+            for message in held.messages {
+                self.send(message, turn);
+            }
+        }
+        if let Some(ready) = persisted {
+            self.raft.raw.on_persist_ready(ready);
+            self.proposer
+                .proposals
+                .note_synced(LogIndex(self.raft.raw.raft.raft_log.persisted), turn.now);
+            self.raft.advance_applied();
+        }
+    }
+
+    /// Sends a Raft message to the node of its receiver; drops it if that is not known.
+    pub fn send(&self, mut message: Message, turn: &mut Turn<'_, R>) {
+        let from_leader = matches!(
+            message.get_msg_type(),
+            MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
+        );
+        if turn.muted && from_leader {
+            return;
+        }
+        self.freshness.stamp(&mut message, self.raft.raw.raft.raft_log.last_index(), turn.now);
+        let receiver = ReplicaId(message.to);
+        let Some(to) = self.raft.node_of(receiver) else { return };
+        if message.get_msg_type() == MessageType::MsgAppend {
+            let follows = self.raft.follows_as_learner(receiver);
+            if follows && message.entries.is_empty() && turn.learner_mail.holds(to, self.raft.group)
+            {
+                // An answer to a heartbeat asks for what is held already.
+                return;
+            }
+            if follows && !message.entries.is_empty() {
+                let due = turn.now + self.learner_patience();
+                turn.learner_mail.hold(to, self.raft.group, message, due, turn.effects);
+                return;
+            }
+            // It became a voter just now, or has to be probed: nothing may come after this.
+            turn.learner_mail.release_group(to, self.raft.group, turn.effects);
+        }
+        let message = PeerMessage::Raft { group: self.raft.group, message };
+        turn.effects.push(Effect::Send { to, message });
+    }
+
+    /// How long a learner's entries may wait beyond the next tick.
+    fn learner_patience(&self) -> Duration {
+        let at_leisure = self.learners_at_leisure && !self.verifier.is_busy();
+        if at_leisure { LEISURE } else { Duration::ZERO }
+    }
+
+    /// Says whether no move waits for what the learners have; if one begins to, what is held for them
+    /// leaves.
+    pub fn set_leisure(&mut self, at_leisure: bool, turn: &mut Turn<'_, R>) {
+        let was = std::mem::replace(&mut self.learners_at_leisure, at_leisure);
+        if was && !at_leisure {
+            self.raft.hurry_learners(turn);
+        }
+    }
+}

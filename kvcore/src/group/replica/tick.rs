@@ -1,0 +1,180 @@
+//! Ticks, and the heartbeats of a group at rest.
+//!
+//! What a group needs from time to time. Of thousands, few need anything at a given tick: the node looks after those
+//! in which something happened, and after the rest more rarely.
+
+use raft::eraftpb::{Message, MessageType};
+use raft::{INVALID_INDEX, ProgressState, StateRole};
+
+use super::Replica;
+use crate::group::freshness::Beat;
+use crate::group::turn::Turn;
+use crate::level::Level;
+use crate::message::GroupHeartbeat;
+use crate::time::Time;
+
+impl<R> Replica<R> {
+    /// Whether something happened since the node looked after it last.
+    pub fn is_stirred(&self) -> bool {
+        self.is_stirred
+    }
+
+    /// The node is to look after it with the next tick.
+    pub fn stir(&mut self) {
+        self.is_stirred = true;
+    }
+
+    /// One tick of raft-rs's clock.
+    pub fn tick(&mut self, turn: &mut Turn<'_, R>) {
+        if self.raft.is_set_aside() {
+            return;
+        }
+        if self.tick_at_rest(turn) {
+            self.freshness.note_led(&self.raft, turn.now);
+            self.freshness.show_complete(&self.raft);
+            return;
+        }
+        // A leader that lost its quorum, or a candidate, has drawn another one since.
+        self.leadership.pin_election_timeout(&mut self.raft, turn.settings);
+        let inner = &mut self.raft.raw.raft;
+        let would_campaign = inner.state != StateRole::Leader
+            && inner.election_elapsed + 1 >= inner.randomized_election_timeout();
+        if inner.state == StateRole::Follower && !would_campaign {
+            // All that raft-rs would do.
+            inner.election_elapsed += 1;
+            return;
+        }
+        self.is_stirred = true;
+        if would_campaign && (self.leadership.promised(turn) || !self.raft.is_log_durable()) {
+            return;
+        }
+        self.raft.raw.tick();
+        self.freshness.note_led(&self.raft, turn.now);
+        self.leadership.end_overdue_transfer(&mut self.raft, turn);
+    }
+
+    /// What is due from time to time but for the ticks of raft-rs. Returns whether the group wants a turn.
+    pub fn look_after(&mut self, turn: &mut Turn<'_, R>) -> bool {
+        self.raft.request_snapshot_if_damaged();
+        self.prefix.tick(turn.now);
+        self.incoming.tick(&self.raft, turn);
+        self.transfers.tick(&mut self.raft, &mut self.offers, turn);
+        let wanted = self.transfers.files_wanted(turn.now, turn.settings.copy_keep);
+        self.offers.tick(&mut self.raft, &wanted, turn);
+        self.verifier.tick(&self.raft, turn);
+        self.proposer.propose_truncation(&self.raft, &self.transfers, turn);
+        self.retention.tick(&self.raft, &mut self.proposer, turn);
+        self.raft.show_clock(turn);
+        self.is_stirred = self.wants_turn();
+        self.is_stirred
+    }
+
+    /// Whether this leader's heartbeats have nothing to say but that it is there.
+    fn is_at_rest(&self, turn: &Turn<'_, R>) -> bool {
+        let inner = &self.raft.raw.raft;
+        let last = inner.raft_log.last_index();
+        turn.level >= Level::THIRD
+            && inner.state == StateRole::Leader
+            && !turn.muted
+            && inner.raft_log.committed == last
+            && inner.lead_transferee.is_none()
+            && inner.read_only.pending_read_count() == 0
+            && inner.prs().iter().all(|(id, progress)| {
+                *id == inner.id
+                    || (progress.state == ProgressState::Replicate
+                        && progress.matched == last
+                        && progress.pending_request_snapshot == INVALID_INDEX)
+            })
+    }
+
+    /// One tick of a leader whose group is at rest. Returns whether it was one.
+    pub fn tick_at_rest(&mut self, turn: &mut Turn<'_, R>) -> bool {
+        let ticks = self.ticks_at_rest.map_or(turn.settings.heartbeat_ticks, |ticks| ticks + 1);
+        let is_due = ticks >= turn.settings.heartbeat_ticks;
+        if (self.is_stirred || is_due) && !self.is_at_rest(turn) {
+            if self.ticks_at_rest.take().is_some() {
+                // raft-rs has not counted the ticks since the last heartbeat.
+                self.raft.raw.ping();
+            }
+            return false;
+        }
+        let inner = &mut self.raft.raw.raft;
+        inner.election_elapsed += 1;
+        if inner.election_elapsed >= inner.election_timeout() {
+            inner.election_elapsed = 0;
+            let mut check = Message { from: inner.id, ..Message::default() };
+            check.set_msg_type(MessageType::MsgCheckQuorum);
+            inner.step(check).expect("a leader checks its quorum");
+            if inner.state != StateRole::Leader {
+                self.is_stirred = true;
+                return true;
+            }
+        }
+        self.ticks_at_rest = Some(if is_due { 0 } else { ticks });
+        if is_due {
+            self.gather_heartbeats(turn);
+        }
+        true
+    }
+
+    fn gather_heartbeats(&self, turn: &mut Turn<'_, R>) {
+        let (group, from, term, commit) =
+            (self.raft.group, self.raft.id, self.raft.term(), self.raft.committed());
+        for member in self.raft.configuration().members.iter().filter(|it| it.replica != from) {
+            let to = member.replica;
+            let returned = self.freshness.proven_of(to, term);
+            let heartbeat = GroupHeartbeat { group, from, to, term, commit, returned };
+            turn.heartbeats.add(member.node, heartbeat);
+        }
+    }
+
+    /// Takes a heartbeat and returns the answer; none if raft-rs has to see it.
+    pub fn heartbeat(
+        &mut self,
+        heartbeat: &GroupHeartbeat,
+        sent: Time,
+        now: Time,
+    ) -> Option<GroupHeartbeat> {
+        let inner = &mut self.raft.raw.raft;
+        let (term, from) = (heartbeat.term, heartbeat.from);
+        let is_expected = heartbeat.to == self.raft.id
+            && inner.state == StateRole::Follower
+            && inner.term == term.get()
+            && inner.leader_id == from.get()
+            && inner.raft_log.committed == heartbeat.commit.get()
+            && inner.pending_request_snapshot == INVALID_INDEX
+            && self.held.is_empty();
+        if !is_expected {
+            return None;
+        }
+        inner.election_elapsed = 0;
+        self.leadership.heard_from_leader(now);
+        self.freshness.note_beat(&self.raft, &Beat::of_heartbeat(heartbeat, sent), now);
+        self.freshness.show_complete(&self.raft);
+        let (to, from) = (from, self.raft.id);
+        Some(GroupHeartbeat { from, to, returned: sent, ..*heartbeat })
+    }
+
+    /// Takes the answer to a heartbeat. Returns whether that is all; else raft-rs has to see it.
+    pub fn heartbeat_answer(&mut self, answer: &GroupHeartbeat, sent: Time, now: Time) -> bool {
+        let inner = &mut self.raft.raw.raft;
+        let last = inner.raft_log.last_index();
+        let is_expected = answer.to == self.raft.id
+            && inner.state == StateRole::Leader
+            && inner.term == answer.term.get();
+        let progress = inner.mut_prs().get_mut(answer.from.get()).filter(|progress| {
+            is_expected
+                && progress.state == ProgressState::Replicate
+                && progress.matched == last
+                && progress.pending_request_snapshot == INVALID_INDEX
+                && !progress.ins.full()
+        });
+        let Some(progress) = progress else { return false };
+        progress.update_committed(answer.commit.get());
+        progress.recent_active = true;
+        progress.resume();
+        self.raft.note_heard(answer.from, now);
+        self.freshness.note_beat(&self.raft, &Beat::of_answer(answer, sent), now);
+        true
+    }
+}

@@ -1,0 +1,273 @@
+//! Snapshots on their way out: built when a follower needs one, kept while somebody may take them.
+//!
+//! A file serves every follower that its configuration names, and outlives its builder's
+//! leadership and process; it is dropped when nobody has use for it any more.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft::eraftpb::{Snapshot, SnapshotMetadata};
+use raft::{Progress, ProgressState};
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::ClusterState;
+use crate::codec::{self, Since};
+use crate::configuration::Configuration;
+use crate::event::Effect;
+use crate::group::machine::{Machine, StateMachine};
+use crate::group::raft_group::RaftGroup;
+use crate::group::turn::Turn;
+use crate::ids::{GroupId, LogIndex, LogPosition};
+use crate::outline::Tenure;
+use crate::settings::Settings;
+use crate::snapshot::{BuiltSnapshot, SnapshotManifest};
+use crate::time::Time;
+
+/// An offered snapshot that nobody takes is dropped after this many stall times.
+const OFFER_STALLS_MAX: u32 = 6;
+
+/// Ticks for which a new leader builds no snapshot.
+const LISTEN_TICKS: u32 = 3;
+
+/// Snapshots of one group on offer: a follower that was added later needs one of its own, and each
+/// takes the disk space of the partition.
+const OFFERS_MAX: usize = 3;
+
+/// What group 0's snapshot carries: the state itself, it is small.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ClusterSnapshot {
+    pub state: ClusterState,
+    pub configuration: Configuration,
+    #[serde(with = "Since::<8>")]
+    pub tenures: Vec<Tenure>,
+}
+
+/// The snapshots that a replica offers, the newest last.
+#[derive(Debug, Default)]
+pub(crate) struct Offers {
+    building: bool,
+    /// Builds that failed since the last one that did not, and when the next one may begin.
+    build_failures: u32,
+    build_not_before: Time,
+    /// Since when this replica leads, as of the last tick.
+    leads_since: Option<Time>,
+    files: Vec<Offer>,
+    /// When group 0's snapshot was last made; it lives in memory.
+    cluster_made: Time,
+}
+
+#[derive(Debug)]
+struct Offer {
+    manifest: SnapshotManifest,
+    snapshot: Snapshot,
+    used: Time,
+}
+
+impl Offers {
+    /// Records with each tick whether this replica leads.
+    pub fn note_role(&mut self, is_leader: bool, now: Time) {
+        self.leads_since = is_leader.then(|| self.leads_since.unwrap_or(now));
+    }
+
+    /// Whether followers have had time to say that they take a snapshot already: they do when they
+    /// find a new leader, and a build for nothing costs as much as one that is needed.
+    fn has_listened<R>(&self, turn: &Turn<'_, R>) -> bool {
+        self.leads_since
+            .is_some_and(|since| turn.now.since(since) >= turn.settings.tick * LISTEN_TICKS)
+    }
+}
+
+impl Offer {
+    fn index(&self) -> LogIndex {
+        LogIndex(self.snapshot.get_metadata().index)
+    }
+}
+
+impl Offers {
+    /// A file of this group from before the node stopped.
+    pub fn found(&mut self, raft: &mut RaftGroup, built: BuiltSnapshot, now: Time) {
+        // raft-rs takes a snapshot only while the log goes on from it.
+        if built.position.index >= raft.log().record.truncated.index {
+            self.add(raft, built, now);
+        }
+    }
+
+    /// Starts to build a snapshot if raft-rs wants one to offer.
+    pub fn build_wanted<R>(
+        &mut self,
+        raft: &mut RaftGroup,
+        machine: &StateMachine,
+        turn: &mut Turn<'_, R>,
+    ) {
+        if !raft.log().take_wanted_snapshot()
+            || self.building
+            || turn.now < self.build_not_before
+            || !self.has_listened(turn)
+        {
+            return;
+        }
+        match &machine.kind {
+            Machine::Cluster(Some(state)) => {
+                let data = codec::encode(&ClusterSnapshot {
+                    state: ClusterState::clone(state),
+                    configuration: raft.configuration().clone(),
+                    tenures: raft.log().record.tenures.clone(),
+                });
+                let position = raft.log().progress.applied;
+                let snapshot = to_raft(position, raft.configuration(), data.into());
+                self.cluster_made = turn.now;
+                raft.raw.mut_store().offer_snapshots(vec![snapshot]);
+            }
+            Machine::Cluster(None) => {}
+            Machine::Partition { .. } => {
+                self.building = true;
+                turn.effects.push(Effect::BuildSnapshot { group: raft.group });
+            }
+        }
+    }
+
+    /// A snapshot is built, and offered to those who wait for it.
+    pub fn built<R>(
+        &mut self,
+        raft: &mut RaftGroup,
+        built: Option<BuiltSnapshot>,
+        wanted: &[LogIndex],
+        turn: &mut Turn<'_, R>,
+    ) {
+        self.building = false;
+        let Some(built) = built else {
+            let pause = retry_pause(self.build_failures, turn.settings);
+            self.build_failures = self.build_failures.saturating_add(1);
+            self.build_not_before = turn.now + pause;
+            return;
+        };
+        self.build_failures = 0;
+        self.add(raft, built, turn.now);
+        self.tick(raft, wanted, turn);
+        send_to_followers(raft);
+    }
+
+    fn add(&mut self, raft: &mut RaftGroup, built: BuiltSnapshot, now: Time) {
+        let BuiltSnapshot { position, manifest } = built;
+        let data = codec::encode(&manifest);
+        let snapshot = to_raft(position, &manifest.configuration, data.into());
+        self.files.push(Offer { manifest, snapshot, used: now });
+        self.publish(raft);
+    }
+
+    fn publish(&self, raft: &mut RaftGroup) {
+        let snapshots = self.files.iter().map(|offer| offer.snapshot.clone());
+        let snapshots = snapshots.collect();
+        raft.raw.mut_store().offer_snapshots(snapshots);
+    }
+
+    /// Drops every file on offer.
+    pub fn drop_all<R>(&mut self, raft: &mut RaftGroup, turn: &mut Turn<'_, R>) {
+        self.drop_unless(raft, |_| false, turn);
+    }
+
+    /// Drops the file that a replica was taking from here: it is damaged or gone.
+    pub fn drop_at<R>(&mut self, raft: &mut RaftGroup, index: LogIndex, turn: &mut Turn<'_, R>) {
+        self.drop_unless(raft, |offer| offer.index() != index, turn);
+    }
+
+    fn drop_unless<R>(
+        &mut self,
+        raft: &mut RaftGroup,
+        keep: impl Fn(&Offer) -> bool,
+        turn: &mut Turn<'_, R>,
+    ) {
+        let files = &mut self.files;
+        let before = files.len();
+        for offer in files.extract_if(.., |offer| !keep(offer)) {
+            let manifest = offer.manifest;
+            turn.effects.push(Effect::DropSnapshot { group: raft.group, manifest });
+        }
+        if self.files.len() != before {
+            self.publish(raft);
+        }
+    }
+
+    /// Notes that the snapshot with this index is of use to somebody.
+    pub fn note_used(&mut self, index: LogIndex, now: Time) {
+        for offer in &mut self.files {
+            if offer.index() == index {
+                offer.used = now;
+            }
+        }
+    }
+
+    /// Bytes of the file on offer with this index.
+    pub fn bytes_at(&self, index: LogIndex) -> Option<u64> {
+        let files = &self.files;
+        files.iter().find(|offer| offer.index() == index).map(|offer| offer.manifest.bytes)
+    }
+
+    /// Drops what nobody has use for any more, or what the log does not go on from. Transfers need the `wanted` ones.
+    pub fn tick<R>(&mut self, raft: &mut RaftGroup, wanted: &[LogIndex], turn: &mut Turn<'_, R>) {
+        if self.files.is_empty() && raft.group != GroupId::CLUSTER {
+            return;
+        }
+        let now = turn.now;
+        let unused = turn.settings.snapshot_stall * OFFER_STALLS_MAX;
+        for &index in wanted {
+            self.note_used(index, now);
+        }
+        let truncated = raft.log().record.truncated.index;
+        let files = &self.files;
+        let beyond = files.len().saturating_sub(OFFERS_MAX);
+        let oldest_kept = files.get(beyond).map_or(LogIndex(0), Offer::index);
+        self.drop_unless(
+            raft,
+            |offer| {
+                now.since(offer.used) < unused
+                    && offer.index() >= truncated
+                    && offer.index() >= oldest_kept
+            },
+            turn,
+        );
+        // It was built for the next answer of a follower, which is more than a tick away.
+        let made = self.cluster_made;
+        if raft.group == GroupId::CLUSTER && now.since(made) >= turn.settings.snapshot_stall {
+            raft.raw.mut_store().offer_snapshots(Vec::new());
+        }
+    }
+}
+
+/// Has raft-rs look again at followers whose next entry is gone. By itself it does so with their next heartbeat.
+fn send_to_followers(raft: &mut RaftGroup) {
+    if !raft.is_leader() {
+        return;
+    }
+    let first = raft.log().record.truncated.index.next().get();
+    let inner = &mut raft.raw.raft;
+    let is_behind = |it: &Progress| it.state == ProgressState::Probe && it.next_idx < first;
+    let progress = inner.prs().iter().filter(|(id, it)| **id != inner.id && is_behind(it));
+    let behind: Vec<u64> = progress.map(|(id, _)| *id).collect();
+    behind.into_iter().for_each(|id| inner.send_append(id));
+}
+
+fn to_raft(position: LogPosition, configuration: &Configuration, data: Bytes) -> Snapshot {
+    let mut metadata = SnapshotMetadata {
+        index: position.index.get(),
+        term: position.term.get(),
+        ..SnapshotMetadata::default()
+    };
+    metadata.set_conf_state(configuration.to_conf_state());
+    let mut snapshot = Snapshot { data, ..Snapshot::default() };
+    snapshot.set_metadata(metadata);
+    snapshot
+}
+
+/// The pause after a failure that so many failures came before.
+pub(super) fn retry_pause(failures: u32, settings: &Settings) -> Duration {
+    /// Enough to reach any sensible limit, few enough not to overflow.
+    const DOUBLINGS_MAX: u32 = 16;
+    let pause = settings.copy_retry_min * (1 << failures.min(DOUBLINGS_MAX));
+    pause.min(settings.copy_retry_max)
+}
+
+/// The data of a group 0 snapshot as it comes from the network, if it is sound.
+pub(crate) fn cluster_snapshot(data: &[u8]) -> Option<ClusterSnapshot> {
+    codec::decode::<ClusterSnapshot>(data).ok().filter(|carried| carried.state.check().is_ok())
+}

@@ -1,0 +1,115 @@
+//! Node heartbeats: this node's to all others, and theirs to this one.
+
+use std::time::Duration;
+
+use placement::NodeId;
+
+use super::Control;
+use crate::cluster::{ClusterCommand, HealthMonitor, HealthSettings};
+use crate::event::Effect;
+use crate::flow::{Limit, Load, Pressure};
+use crate::group::Turn;
+use crate::level::Level;
+use crate::message::{ClockSample, DiskRoom, LedPartitions, NodeHeartbeat, PeerMessage};
+use crate::node::link::Change;
+use crate::time::Time;
+
+/// A node that was asked for its view has this long to send it, before another one is asked.
+const VIEW_PATIENCE: Duration = Duration::from_secs(1);
+
+impl<R> Control<R> {
+    /// A sign of life of another node.
+    pub fn heartbeat(&mut self, from: NodeId, heartbeat: NodeHeartbeat, turn: &mut Turn<'_, R>) {
+        let Some(view) = self.host.view.clone().filter(|view| view.nodes.contains_key(&from))
+        else {
+            return;
+        };
+        if view.is_barred(from) {
+            // It is told so, and is no sign of life.
+            self.view_requested(from, heartbeat.revision, turn);
+            return;
+        }
+        self.announce(Change::Heartbeat(from, heartbeat), turn);
+        turn.flow.heard(from, heartbeat.load, turn.now);
+        turn.clocks.heard(from, &heartbeat.clock, turn.now);
+        if let Some(health) = &mut self.health {
+            health.beat(from, heartbeat.disk_ok, turn.now);
+        }
+        let is_waiting =
+            self.view_requested_at.is_some_and(|asked| turn.now.since(asked) < VIEW_PATIENCE);
+        if !is_waiting {
+            self.ask_again(from, turn);
+        }
+    }
+
+    /// Measures how well this node keeps up with writes. The others hear of a change with this tick.
+    pub fn measure_flow(&mut self, shard_bytes: u64, turn: &mut Turn<'_, R>) {
+        let unapplied = shard_bytes + self.host.unapplied_bytes();
+        let backlog =
+            Pressure::of(Limit::ApplyBacklog, unapplied, turn.settings.unapplied_bytes_max);
+        if let Some(load) = turn.flow.measure(backlog, turn.now) {
+            turn.effects.push(Effect::LoadChanged(load));
+            if turn.level >= Level::SEVENTH {
+                self.next_heartbeat = turn.now;
+            }
+        }
+    }
+
+    /// Whether heartbeats are due. The others hear immediately that group 0 has moved on.
+    pub fn is_heartbeat_due(&self, now: Time) -> bool {
+        let Some(view) = &self.host.view else { return false };
+        now >= self.next_heartbeat || (self.leads_group0() && self.announced < view.revision)
+    }
+
+    /// Sends heartbeats and, on group 0's leader, judges the others'.
+    pub fn send_heartbeats(&mut self, led: LedPartitions, turn: &mut Turn<'_, R>) {
+        let Some(view) = self.host.view.clone() else { return };
+        self.next_heartbeat = turn.now + turn.settings.node_heartbeat;
+        let tells_more = view.level >= Level::SECOND || turn.faults.level_ignored();
+        self.announced = view.revision;
+        let disk_ok = !turn.is_disk_stalled;
+        let heartbeat = NodeHeartbeat {
+            revision: view.revision,
+            disk_ok,
+            epoch: view.epoch(),
+            led,
+            misrouted_per_mille: self.misrouted_per_mille,
+            room: if tells_more { self.host.peers.rooms.here } else { DiskRoom::Enough },
+            clock: ClockSample::default(),
+            load: if view.level >= Level::SEVENTH { turn.flow.here() } else { Load::default() },
+            is_voteless: view.level >= Level::EIGHTH
+                && self.group0().is_some_and(|it| !it.summary().remnant().can_vote()),
+        };
+        self.host.peers.note(self.host.node, heartbeat, turn.now);
+        for &to in view.nodes.keys().filter(|&&node| node != self.host.node) {
+            let clock = match tells_more {
+                true => turn.clocks.sample_for(to, turn.now),
+                false => ClockSample::default(),
+            };
+            let message = PeerMessage::Heartbeat(NodeHeartbeat { clock, ..heartbeat });
+            turn.effects.push(Effect::Send { to, message });
+        }
+        self.judge(disk_ok, turn);
+    }
+
+    fn judge(&mut self, disk_ok: bool, turn: &mut Turn<'_, R>) {
+        if !self.leads_group0() {
+            self.health = None;
+            return;
+        }
+        let settings = HealthSettings {
+            interval: turn.settings.node_heartbeat,
+            suspect_misses: turn.settings.suspect_misses,
+            down_misses: turn.settings.down_misses,
+        };
+        let node = self.host.node;
+        let Some(view) = self.host.view.clone() else { return };
+        let health = self.health.get_or_insert_with(|| HealthMonitor::new(settings));
+        health.beat(node, disk_ok, turn.now);
+        let recorded = view.nodes.iter().map(|(id, record)| (*id, record.health));
+        let changes = health.judge(recorded, turn.now);
+        if !changes.is_empty() {
+            self.propose(ClusterCommand::SetHealth(changes), turn);
+        }
+    }
+}

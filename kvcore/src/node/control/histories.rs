@@ -1,0 +1,153 @@
+//! Keeps this node's data out of reach of a history that does not include it.
+//!
+//! A node that would lose data by a view does not adopt the view. It is fenced instead, and its directory keeps the
+//! history that the data belongs to.
+
+use placement::{NodeId, PartitionId};
+
+use super::Control;
+use crate::cluster::{ClusterCommand, ClusterState, Parting, Recovery, Remnant};
+use crate::event::Effect;
+use crate::group::Turn;
+use crate::identity::{Fence, Incarnation};
+use crate::level::Level;
+use crate::node::link::Change;
+use crate::time::Time;
+
+impl<R> Control<R> {
+    /// Whether the recoveries in a view allow this node to adopt it. `from` is the node that sent the view.
+    pub(super) fn may_follow(
+        &mut self,
+        next: &ClusterState,
+        from: Option<NodeId>,
+        remnants: &[(PartitionId, Remnant)],
+        turn: &mut Turn<'_, R>,
+    ) -> bool {
+        let Some(current) = self.host.view.clone().filter(|it| it.cluster == next.cluster) else {
+            return true;
+        };
+        if current.recoveries == next.recoveries || turn.faults.recoveries_believed() {
+            return true;
+        }
+        let parting = Parting::of(&current.refoundings(), &next.refoundings());
+        let is_later =
+            parting.as_ref().map_or(next.revision > current.revision, |it| it.theirs.is_some());
+        if !is_later {
+            return false;
+        }
+        let added: Vec<&Recovery> = current.recoveries_added_by(next).collect();
+        if let Some(parting) = parting {
+            let is_overruled = self.provenance.decisions.chosen_ms(&parting) > 0;
+            let by_copy =
+                added.iter().find(|it| self.is_by_copy(it, from, turn.now)).map(|it| it.name());
+            if let Some(ignored) = by_copy.or(parting.theirs.clone().filter(|_| is_overruled)) {
+                turn.effects.push(Effect::RecoveryIgnored(ignored));
+                return false;
+            }
+            if parting.is_rivalry() {
+                self.fence(Fence::Rival { parting, overruled_ms: 0 }, turn);
+                return false;
+            }
+            if let Some(recovery) = parting.theirs.filter(|_| next.is_barred(self.host.node)) {
+                self.fence(Fence::Barred { recovery }, turn);
+                return false;
+            }
+        }
+        // The data of a barred node is never touched.
+        let added = || added.iter().filter(|_| !next.is_barred(self.host.node));
+        // One `kvctl recover` can be two recoveries that leave out the same replicas.
+        let accepted = added().filter(|it| self.provenance.decisions.accepts(it.id()));
+        let given_up: Vec<_> =
+            accepted.flat_map(|it| self.left_out_by(it, next, remnants)).collect();
+        let left_out = added().find_map(|recovery| {
+            let mut partitions = self.left_out_by(recovery, next, remnants);
+            partitions.retain(|partition| !given_up.contains(partition));
+            (!partitions.is_empty())
+                .then(|| Fence::LeftOut { recovery: recovery.name(), partitions })
+        });
+        left_out.map(|fence| self.fence(fence, turn)).is_none()
+    }
+
+    /// Whether a recovery of group 0 was made by a copy of a node, and not by the node that is admitted here.
+    fn is_by_copy(&self, recovery: &Recovery, from: Option<NodeId>, now: Time) -> bool {
+        let made_by = recovery.origin.as_ref().and_then(|origin| origin.incarnation);
+        let Some((survivor, incarnation)) = recovery.group0.zip(made_by) else { return false };
+        // The survivor has the recovery in its view from the moment that it is made.
+        let runs_without_it = self.host.peers.is_fit(survivor, now)
+            && self
+                .host
+                .peers
+                .last_heartbeat(survivor)
+                .is_some_and(|it| it.revision < recovery.revision);
+        let is_other = |admitted: &Incarnation| {
+            *admitted != incarnation && (admitted.is_sibling_of(incarnation) || runs_without_it)
+        };
+        survivor == self.host.node
+            || (from != Some(survivor)
+                && self.provenance.admitted.get(&survivor).is_some_and(is_other))
+    }
+
+    /// The partitions of the replicas here that may have writes which a recovery lacks.
+    fn left_out_by(
+        &self,
+        recovery: &Recovery,
+        next: &ClusterState,
+        remnants: &[(PartitionId, Remnant)],
+    ) -> Vec<PartitionId> {
+        // This needs no record of what the recovery knew, so it holds at any feature level.
+        let is_stranger = recovery.group0.is_some()
+            && !next.nodes.contains_key(&self.host.node)
+            && !next.departed.contains_key(&self.host.node);
+        let is_left_out = |(partition, remnant): &&(PartitionId, Remnant)| {
+            remnant.rank().is_some() && (is_stranger || recovery.leaves_out(*partition, remnant))
+        };
+        remnants.iter().filter(is_left_out).map(|(partition, _)| *partition).collect()
+    }
+
+    fn fence(&mut self, fence: Fence, turn: &mut Turn<'_, R>) {
+        if !std::mem::replace(&mut self.is_fenced, true) {
+            turn.effects.push(Effect::Fenced(fence));
+        }
+    }
+
+    /// Whether the node has stopped taking part in anything.
+    pub fn is_fenced(&self) -> bool {
+        self.is_fenced
+    }
+
+    /// The shell has fenced the node.
+    pub fn fenced_by_shell(&mut self) {
+        self.is_fenced = true;
+    }
+
+    /// The shell has admitted a process of another node.
+    pub fn peer_admitted(
+        &mut self,
+        node: NodeId,
+        incarnation: Incarnation,
+        turn: &mut Turn<'_, R>,
+    ) {
+        let Some(before) = self.provenance.admitted.insert(node, incarnation) else { return };
+        let is_chosen = incarnation.declared_ms > before.declared_ms;
+        self.announce(Change::PeerReplaced { node, is_chosen }, turn);
+    }
+
+    /// After a restore from disk snapshots, a node may have a view that group 0's log no longer leads to. Its leader
+    /// then raises the revision until every node takes the real state for newer.
+    pub(super) fn overtake_lost_views(&mut self, turn: &mut Turn<'_, R>) {
+        let Some(replica) = self.group0() else { return };
+        let is_idle = replica.raft.leads_with_authority()
+            && replica.raft.log().progress.applied.index == replica.raft.log().last();
+        let Some(state) =
+            replica.machine.cluster_state().filter(|it| is_idle && it.level >= Level::EIGHTH)
+        else {
+            return;
+        };
+        let heard = state.nodes.keys().filter(|node| self.host.peers.is_fit(**node, turn.now));
+        let heard = heard.filter_map(|node| Some(self.host.peers.last_heartbeat(*node)?.revision));
+        let mut revisions = heard.chain([self.host.view_revision()]);
+        if revisions.any(|revision| revision > state.revision && state.is_same_era(revision)) {
+            self.propose(ClusterCommand::Overtake, turn);
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! The part of the core that there is one of: group 0, the view, the health of other nodes, plans and clocks.
+
+mod heartbeats;
+mod histories;
+mod plans;
+mod recovery;
+mod view;
+mod view_record;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use placement::NodeId;
+
+use self::plans::PlanController;
+use self::view_record::ViewRecord;
+use super::host::Host;
+use super::link::{Change, ShardEffect, ShardEvent};
+use crate::clocks::{Clocks, ClusterClock};
+use crate::cluster::{ClusterCommand, ClusterState, HealthMonitor, ViewChange};
+use crate::event::Effect;
+use crate::group::{Replica, Turn, Work};
+use crate::identity::{Incarnation, Provenance};
+use crate::ids::{GroupId, Revision};
+use crate::level::Level;
+use crate::message::{GroupReport, PeerMessage};
+use crate::time::Time;
+
+/// What a node knows and decides of the cluster. It reaches the partitions through [`ShardEvent`]s alone.
+pub(super) struct Control<R> {
+    pub host: Host<R>,
+    /// Of a thousand requests, how many were sent to the wrong node.
+    pub misrouted_per_mille: u32,
+    provenance: Provenance,
+    is_fenced: bool,
+    clock: Arc<ClusterClock>,
+    view_record: ViewRecord,
+    /// Views with other recoveries, until the shard has said what they would leave out.
+    unchecked_views: Vec<OfferedView>,
+    /// When a node was asked for a newer view that has not come.
+    view_requested_at: Option<Time>,
+    next_heartbeat: Time,
+    /// The revision in the last heartbeat.
+    announced: Revision,
+    /// On group 0's leader.
+    health: Option<HealthMonitor>,
+    plans: PlanController,
+    to_shard: VecDeque<ShardEvent>,
+}
+
+/// A view from elsewhere.
+struct OfferedView {
+    view: Arc<ClusterState>,
+    /// The node that sent it, if that is known.
+    from: Option<NodeId>,
+    /// What led to it, if that is known.
+    changes: Vec<ViewChange>,
+}
+
+impl<R> Control<R> {
+    pub fn new(host: Host<R>, provenance: Provenance, clock: Arc<ClusterClock>, now: Time) -> Self {
+        let mut view_record = ViewRecord::default();
+        host.view.iter().for_each(|view| view_record.read(view));
+        Self {
+            host,
+            misrouted_per_mille: 0,
+            provenance,
+            is_fenced: false,
+            clock,
+            view_record,
+            unchecked_views: Vec::new(),
+            view_requested_at: None,
+            next_heartbeat: now,
+            announced: Revision(0),
+            health: None,
+            plans: PlanController::default(),
+            to_shard: VecDeque::new(),
+        }
+    }
+
+    /// This start of the node.
+    pub fn incarnation(&self) -> Incarnation {
+        self.provenance.incarnation
+    }
+
+    /// The next event that waits for the shard.
+    pub fn next_for_shard(&mut self) -> Option<ShardEvent> {
+        self.to_shard.pop_front()
+    }
+
+    /// Takes an effect of the shard.
+    pub fn handle(&mut self, effect: ShardEffect, turn: &mut Turn<'_, R>) {
+        match effect {
+            ShardEffect::Backlog(bytes) => self.measure_flow(bytes, turn),
+            ShardEffect::Reports(reports) => self.send_reports(&reports, turn),
+            ShardEffect::Remnants(remnants) => {
+                for offered in std::mem::take(&mut self.unchecked_views) {
+                    self.consider_view(offered, &remnants, turn);
+                }
+            }
+            ShardEffect::Led(led) => self.send_heartbeats(led, turn),
+        }
+    }
+
+    /// Has all replicas of the node follow a change.
+    pub fn announce(&mut self, change: Change, turn: &mut Turn<'_, R>) {
+        self.host.follow(change.clone(), turn);
+        self.to_shard.push_back(ShardEvent::Changed(change));
+    }
+
+    /// The periodic work that comes before the shard's.
+    pub fn begin_tick(&mut self, turn: &mut Turn<'_, R>) {
+        let cluster_ms = self.cluster_ms(turn.clocks, turn.now);
+        self.clock.set(cluster_ms, turn.now);
+        self.record_view(turn);
+        self.host.tick_leaderships(turn);
+        self.host.reconcile(turn);
+        self.to_shard.push_back(ShardEvent::Reconcile);
+    }
+
+    /// The periodic work that uses what the shard has just reported.
+    pub fn end_tick(&mut self, turn: &mut Turn<'_, R>) {
+        let cluster_ms = self.cluster_ms(turn.clocks, turn.now);
+        for command in self.plans.tick(&self.host, cluster_ms, turn) {
+            self.propose(command, turn);
+        }
+        self.overtake_lost_views(turn);
+        self.to_shard.push_back(ShardEvent::Tick { cluster_ms });
+        if self.is_heartbeat_due(turn.now) {
+            self.to_shard.push_back(ShardEvent::LedWanted);
+        }
+    }
+
+    /// What time it is for group 0, in unix milliseconds: by the median of its voters' clocks, or as it was known
+    /// before until most of them have been heard.
+    pub fn cluster_ms(&self, clocks: &Clocks, now: Time) -> u64 {
+        match self.host.view.as_ref().filter(|view| view.level >= Level::SECOND) {
+            Some(view) => {
+                let voters = view.group0.iter().map(|member| member.node);
+                let known = clocks.median_ms(self.host.node, voters, 0, now);
+                known.unwrap_or_else(|| self.clock.unix_ms(now))
+            }
+            None => clocks.own_ms(now),
+        }
+    }
+
+    /// Takes the reports of a partition's leader, if this node leads group 0.
+    pub fn note_reports(&mut self, reports: Vec<GroupReport>, now: Time) {
+        if self.leads_group0() {
+            self.plans.note_reports(reports, now);
+        }
+    }
+
+    /// Passes the shard's reports on to whichever node leads group 0.
+    fn send_reports(&mut self, reports: &[GroupReport], turn: &mut Turn<'_, R>) {
+        let Some(view) = self.host.view.clone() else { return };
+        for member in view.participants(GroupId::CLUSTER) {
+            if member.node == self.host.node {
+                self.note_reports(reports.to_vec(), turn.now);
+            } else {
+                let message = PeerMessage::Report(reports.to_vec());
+                turn.effects.push(Effect::Send { to: member.node, message });
+            }
+        }
+    }
+
+    fn group0(&self) -> Option<&Replica<R>> {
+        self.host.replicas.get(GroupId::CLUSTER)
+    }
+
+    fn leads_group0(&self) -> bool {
+        self.group0().is_some_and(|replica| replica.raft.is_leader())
+    }
+
+    /// Submits a command that nobody waits for.
+    fn propose(&mut self, command: ClusterCommand, turn: &mut Turn<'_, R>) {
+        if let Some(replica) = self.host.touch(GroupId::CLUSTER) {
+            replica.submit(Work::Cluster(command), None, turn);
+        }
+    }
+}

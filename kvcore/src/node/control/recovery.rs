@@ -1,0 +1,63 @@
+//! Group 0 continues from this node alone, because its majority is lost for good and an operator said so.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use placement::NodeId;
+
+use super::Control;
+use crate::cluster::refounded;
+use crate::configuration::Configuration;
+use crate::event::{Refusal, Reply};
+use crate::group::{BIRTH, Birth, Replica, Turn};
+use crate::ids::{GroupId, LogIndex, LogPosition, Term};
+use crate::level::Level;
+use crate::storage::WriteOp;
+use crate::time::Time;
+
+impl<R> Control<R> {
+    /// Group 0 goes on from this node alone, with all that is known of it here.
+    pub fn recover_group0(&mut self, gone: &BTreeSet<NodeId>, reply: R, turn: &mut Turn<'_, R>) {
+        let replica = self.group0();
+        // Who has no replica of it hears of no leader, but knows whether its voters live.
+        // Voters forget a leader that is silent, learners do not.
+        let votes = |replica: &&Replica<R>| replica.raft.configuration().is_voter(replica.raft.id);
+        let leader = replica.filter(votes).and_then(|it| it.raft.leader());
+        let is_led = leader.is_some() || self.has_group0_majority(turn.now);
+        let known = replica.and_then(|it| it.machine.last_cluster_state(&it.raft));
+        let newest = self.host.view.clone().into_iter().chain(known).max_by_key(|it| it.revision);
+        let Some(state) = newest.filter(|it| !is_led && it.level >= Level::SECOND) else {
+            turn.reply(reply, Reply::Refused(Refusal::NotNow));
+            return;
+        };
+        let at_ms = turn.clocks.own_ms(turn.now);
+        let state =
+            Arc::new(refounded(&state, (self.host.node, self.provenance.incarnation), gone, at_ms));
+        let term = Term(replica.map_or(BIRTH.term, |it| it.raft.term()).get() + 1);
+        self.host.end_replica(GroupId::CLUSTER, turn);
+        self.view_in_force(Arc::clone(&state), turn);
+        let position = LogPosition { index: LogIndex(state.revision.get()), term };
+        let birth = Birth::Founder(position, Configuration::of_voters(&state.group0));
+        turn.write(WriteOp::Cluster { state: Arc::clone(&state) });
+        self.host.create_replica(GroupId::CLUSTER, state.group0[0].replica, 0, birth, turn);
+        turn.reply(reply, Reply::Done);
+    }
+
+    /// Whether so many of group 0's voters are up that it needs no recovery.
+    fn has_group0_majority(&self, now: Time) -> bool {
+        let Some(view) = &self.host.view else { return false };
+        let is_voteless =
+            |node| self.host.peers.last_heartbeat(node).is_some_and(|it| it.is_voteless);
+        let is_up = |node| {
+            (node == self.host.node || self.host.peers.is_fit(node, now)) && !is_voteless(node)
+        };
+        // Voters that the view names may not have their vote yet: who takes part knows better.
+        let takes_part = |replica: &&Replica<R>| {
+            view.has_place(GroupId::CLUSTER, replica.raft.id)
+                && replica.raft.configuration().contains(replica.raft.id)
+        };
+        let replica = self.group0().filter(takes_part);
+        let wanted = Configuration::of_voters(&view.group0);
+        replica.map_or(&wanted, |it| it.raft.configuration()).has_majority(is_up)
+    }
+}

@@ -1,0 +1,160 @@
+//! Which view is current, and how newer ones spread.
+
+use std::sync::Arc;
+
+use placement::{NodeId, PartitionId, SnapshotError};
+
+use super::{Control, OfferedView};
+use crate::cluster::{ClusterState, Remnant, ViewChange, ViewError, changed, check_successor};
+use crate::event::{Alarm, Effect};
+use crate::group::Turn;
+use crate::ids::Revision;
+use crate::level::Level;
+use crate::message::PeerMessage;
+use crate::node::link::{Change, ShardEvent};
+
+impl<R> Control<R> {
+    /// Adopts a view that no peer has sent, if it is newer and sound.
+    pub fn offer_view(&mut self, view: Arc<ClusterState>, turn: &mut Turn<'_, R>) {
+        self.receive_view(OfferedView { view, from: None, changes: Vec::new() }, turn);
+    }
+
+    /// Another node has sent a view, or the `changes` that lead to it.
+    pub fn view_arrived(
+        &mut self,
+        from: NodeId,
+        view: Arc<ClusterState>,
+        changes: Vec<ViewChange>,
+        turn: &mut Turn<'_, R>,
+    ) {
+        self.receive_view(OfferedView { view, from: Some(from), changes }, turn);
+    }
+
+    fn receive_view(&mut self, offered: OfferedView, turn: &mut Turn<'_, R>) {
+        if self.host.view.as_ref().is_some_and(|view| view.recoveries != offered.view.recoveries) {
+            self.unchecked_views.push(offered);
+            self.to_shard.push_back(ShardEvent::RemnantsWanted);
+        } else {
+            self.consider_view(offered, &[], turn);
+        }
+    }
+
+    /// Adopts a view if its recoveries allow that, given the `remnants` of the replicas here. A node whose view is not
+    /// adopted is not asked again immediately.
+    pub(super) fn consider_view(
+        &mut self,
+        offered: OfferedView,
+        remnants: &[(PartitionId, Remnant)],
+        turn: &mut Turn<'_, R>,
+    ) {
+        let OfferedView { view, from, changes } = offered;
+        let (before, revision) = (self.host.view_revision(), view.revision);
+        if self.may_follow(&view, from, remnants, turn) {
+            self.adopt_view(view, turn);
+        }
+        if let Some(from) = from.filter(|_| self.host.view_revision() >= revision) {
+            self.ask_again(from, turn);
+        }
+        if self.host.view_revision() > before {
+            changes.into_iter().for_each(|change| turn.view_changes.push(change));
+        }
+    }
+
+    fn adopt_view(&mut self, next: Arc<ClusterState>, turn: &mut Turn<'_, R>) {
+        let verdict = match &self.host.view {
+            None => next.check().map(|()| true),
+            Some(current) => check_successor(current, &next),
+        };
+        match verdict {
+            Ok(true) => self.view_in_force(next, turn),
+            Ok(false) => {}
+            Err(ViewError::Ring(SnapshotError::EpochConflict { epoch, .. })) => {
+                turn.effects.push(Effect::Alarm(Alarm::ForkedEpoch { epoch }));
+            }
+            Err(error) => {
+                let reason = error.to_string();
+                turn.effects.push(Effect::Alarm(Alarm::BadView { reason }));
+            }
+        }
+    }
+
+    /// Follows the way to a newer view. If it does not go on from the view here, the whole view is asked for.
+    pub fn follow_changes(
+        &mut self,
+        from: NodeId,
+        changes: Vec<ViewChange>,
+        checksum: u64,
+        turn: &mut Turn<'_, R>,
+    ) {
+        let Some(view) = self.host.view.clone() else { return };
+        if changes.last().is_none_or(|last| last.to <= view.revision) {
+            return;
+        }
+        match changed(&view, &changes, checksum) {
+            Some(next) => self.view_arrived(from, Arc::new(next), changes, turn),
+            None => {
+                let message = PeerMessage::ViewRequest { known: Revision(0) };
+                turn.effects.push(Effect::Send { to: from, message });
+            }
+        }
+    }
+
+    /// Group 0's own state moved on: it is the newest view there can be.
+    pub fn cluster_moved(&mut self, turn: &mut Turn<'_, R>) {
+        let replica = self.group0().filter(|it| !it.raft.is_set_aside());
+        let Some(state) = replica.and_then(|it| it.machine.cluster_state()).cloned() else {
+            return;
+        };
+        if state.revision > self.host.view_revision() {
+            self.offer_view(state, turn);
+        }
+    }
+
+    pub fn view_in_force(&mut self, next: Arc<ClusterState>, turn: &mut Turn<'_, R>) {
+        assert!(
+            next.revision > self.host.view_revision(),
+            "no older view takes the place of a newer one"
+        );
+        if self.view_record.is_due(&next, turn.now) {
+            self.view_record.write(&next, turn);
+        }
+        turn.effects.push(Effect::ViewChanged(Arc::clone(&next)));
+        self.announce(Change::View(next), turn);
+    }
+
+    /// Writes the view in force, if it was left for later.
+    pub fn record_view(&mut self, turn: &mut Turn<'_, R>) {
+        if let Some(view) =
+            self.host.view.as_ref().filter(|view| self.view_record.is_due(view, turn.now))
+        {
+            self.view_record.write(view, turn);
+        }
+    }
+
+    /// Asks a node for its view if that is newer. One is asked at a time, however many say that there is news.
+    pub fn ask_again(&mut self, node: NodeId, turn: &mut Turn<'_, R>) {
+        let known = self.host.view_revision();
+        let heard = self.host.peers.last_heartbeat(node);
+        let has_news = heard.is_some_and(|heard| heard.revision > known);
+        self.view_requested_at = has_news.then_some(turn.now);
+        if has_news {
+            let message = PeerMessage::ViewRequest { known };
+            turn.effects.push(Effect::Send { to: node, message });
+        }
+    }
+
+    /// Another node asks for a newer view. It is sent what it missed if that is known here, and else everything.
+    pub fn view_requested(&mut self, from: NodeId, known: Revision, turn: &mut Turn<'_, R>) {
+        let Some(view) = self.host.view.clone().filter(|view| view.revision > known) else {
+            return;
+        };
+        let changes = turn.view_changes.between(known, view.revision);
+        let message = match changes.filter(|_| view.level >= Level::THIRD) {
+            Some(changes) => {
+                PeerMessage::ViewChanges { changes, checksum: self.view_record.checksum(&view) }
+            }
+            None => PeerMessage::View(view),
+        };
+        turn.effects.push(Effect::Send { to: from, message });
+    }
+}

@@ -1,0 +1,92 @@
+//! Which replicas and moves the view wants of a host.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use migration::{Move, Observed};
+use placement::{NodeId, PartitionId};
+
+use crate::cluster::ClusterState;
+use crate::group::Replica;
+use crate::ids::{GroupId, ReplicaId};
+use crate::time::Time;
+
+/// What the reconciler derives from the view and from answers.
+#[derive(Debug, Default)]
+pub(super) struct DesiredReplicas {
+    /// The open moves of each partition.
+    moves: BTreeMap<PartitionId, Vec<OpenMove>>,
+    /// Replicas that this node should hold and may have to create.
+    pub wanted_here: Vec<(GroupId, ReplicaId)>,
+    /// Some of them may not be here.
+    pub lacks_some: bool,
+    /// Groups whose replica here has no place any more.
+    pub without_place: Vec<GroupId>,
+    /// Replicas whose data is destroyed, as their nodes said.
+    pub gone: BTreeMap<GroupId, BTreeSet<ReplicaId>>,
+    /// What group 0 was told last of each partition, and when.
+    pub told: BTreeMap<PartitionId, (Observed, Time)>,
+    pub next_reminder: Time,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct OpenMove {
+    pub moved: Move,
+    /// Nodes that its plan gives up.
+    pub lost: Vec<NodeId>,
+}
+
+impl DesiredReplicas {
+    /// Derives everything again from a view, for the groups that the host `holds`.
+    pub fn view_changed(
+        &mut self,
+        view: &ClusterState,
+        node: NodeId,
+        holds: impl Fn(GroupId) -> bool,
+    ) {
+        self.moves.clear();
+        self.wanted_here.clear();
+        for plan in &view.plans {
+            let lost: Vec<NodeId> = plan.lost().collect();
+            let is_open =
+                |moved: &&Move| !moved.is_over() && holds(GroupId::of_partition(moved.partition));
+            for moved in plan.moves.iter().filter(is_open) {
+                let coming = moved.followers().find(|member| Some(*member) == moved.gain);
+                if let Some(gain) = coming.filter(|gain| gain.node == node) {
+                    let group = GroupId::of_partition(moved.partition);
+                    self.wanted_here.push((group, gain.replica));
+                }
+                let open = OpenMove { moved: moved.clone(), lost: lost.clone() };
+                self.moves.entry(moved.partition).or_default().push(open);
+            }
+        }
+        for group in view.groups().filter(|group| holds(*group)) {
+            let here = view.members(group).iter().find(|member| member.node == node);
+            self.wanted_here.extend(here.map(|member| (group, member.replica)));
+        }
+        self.lacks_some = true;
+        let moves = &self.moves;
+        self.told.retain(|partition, _| moves.contains_key(partition));
+        self.gone.retain(|group, _| group.partition().is_some_and(|it| moves.contains_key(&it)));
+    }
+
+    /// A replica here has ended: another may be wanted in its place.
+    pub fn replica_ended(&mut self) {
+        self.lacks_some = true;
+    }
+
+    /// Whether a group has moves or another configuration than the view's.
+    pub fn is_unsettled<R>(&self, view: &ClusterState, replica: &Replica<R>) -> bool {
+        let now = replica.raft.configuration();
+        let members = view.members(replica.raft.group);
+        !self.moves_of(replica.raft.group).is_empty()
+            || now.is_joint()
+            || !now.learners.is_empty()
+            || now.voters.len() != members.len()
+            || !members.iter().all(|member| now.voters.contains(&member.replica))
+    }
+
+    pub fn moves_of(&self, group: GroupId) -> &[OpenMove] {
+        let partition = group.partition();
+        partition.and_then(|it| self.moves.get(&it)).map_or(&[], Vec::as_slice)
+    }
+}

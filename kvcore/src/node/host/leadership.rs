@@ -1,0 +1,114 @@
+//! Which leaderships move to other nodes.
+
+use std::sync::Arc;
+
+use placement::NodeId;
+
+use super::Host;
+use crate::cluster::ClusterState;
+use crate::flow::Pressure;
+use crate::group::{Replica, Turn, successor};
+use crate::ids::{GroupId, ReplicaId};
+use crate::level::Level;
+use crate::message::DiskRoom;
+use crate::time::Time;
+
+/// Leaderships that may be under way to better places at a time.
+const TRANSFERS_MAX: usize = 16;
+
+impl<R> Host<R> {
+    /// Hands on leaderships that should be elsewhere: all of them when the node is about to stop or
+    /// its disk hangs, or while it is in maintenance; those of a leader outside its configuration, and those
+    /// that belong to a primary that is well.
+    pub fn tick_leaderships(&mut self, turn: &mut Turn<'_, R>) {
+        let leave_all = self.is_handing_over || turn.is_disk_stalled;
+        // Below that level the others do not say whether they would do any better.
+        let is_behind = turn.flow.hands_over(turn.now)
+            && (turn.level >= Level::SEVENTH || turn.flow.store == Pressure::STALLED);
+        let is_spared = self.is_spared(self.node) || is_behind;
+        let all: Vec<GroupId>;
+        let groups = if leave_all || is_spared {
+            all = self.replicas.iter().map(|it| it.raft.group).collect();
+            &all
+        } else {
+            &self.looked_after
+        };
+        let mut under_way = self.transferring.len();
+        let mut moves = Vec::new();
+        for group in groups {
+            let Some(replica) = self.replicas.get(*group) else { continue };
+            if !replica.raft.is_leader() || replica.leadership.is_transferring() {
+                continue;
+            }
+            let fit = |id: ReplicaId| {
+                replica.raft.node_of(id).is_some_and(|node| self.peers.is_fit(node, turn.now))
+            };
+            let may_lead = |id: ReplicaId| {
+                replica.raft.node_of(id).is_some_and(|node| self.may_lead(node, turn.now))
+            };
+            let outside = !replica.raft.configuration().is_staying_voter(replica.raft.id)
+                && !replica.raft.configuration().is_joint();
+            if leave_all
+                || replica.raft.is_damaged()
+                || (outside && !turn.faults.leader_outside_serves())
+            {
+                let to =
+                    successor(&replica.raft, may_lead).or_else(|| successor(&replica.raft, fit));
+                moves.extend(to.map(|to| (*group, to)));
+            } else if is_spared && under_way < TRANSFERS_MAX {
+                if let Some(to) = successor(&replica.raft, may_lead) {
+                    under_way += 1;
+                    moves.push((*group, to));
+                }
+            } else if under_way < TRANSFERS_MAX
+                && let Some(primary) = self.better_leader(*group, replica, turn)
+            {
+                under_way += 1;
+                moves.push((*group, primary));
+            }
+        }
+        for (group, to) in moves {
+            if let Some(replica) = self.touch(group) {
+                replica.leadership.transfer(&mut replica.raft, to, None, turn);
+            }
+        }
+    }
+
+    /// Gives up the transfers that have not succeeded in time, which is less than a tick.
+    pub fn end_overdue_transfers(&mut self, turn: &mut Turn<'_, R>) {
+        for group in self.transferring.clone() {
+            if let Some(replica) = self.touch(group) {
+                replica.leadership.end_overdue_transfer(&mut replica.raft, turn);
+            }
+        }
+    }
+
+    /// The primary of a group, if it is not this leader and could lead at once.
+    fn better_leader(
+        &self,
+        group: GroupId,
+        replica: &Replica<R>,
+        turn: &Turn<'_, R>,
+    ) -> Option<ReplicaId> {
+        let primary = self.view.as_ref()?.members(group).first()?;
+        let wanted = primary.replica != replica.raft.id
+            && replica.leadership.settled(turn.now, turn.settings)
+            && replica.raft.configuration().is_staying_voter(primary.replica)
+            && replica.raft.is_caught_up(primary.replica)
+            && self.may_lead(primary.node, turn.now);
+        wanted.then_some(primary.replica)
+    }
+
+    /// Whether a node is to be given leaderships: one that is well, not in maintenance, has room on its disk and
+    /// is not behind with its writes.
+    fn may_lead(&self, node: NodeId, now: Time) -> bool {
+        self.peers.is_fit(node, now) && !self.is_spared(node) && !self.peers.is_behind(node)
+    }
+
+    /// Whether a node leads only what nobody else can.
+    fn is_spared(&self, node: NodeId) -> bool {
+        let in_maintenance = |view: &Arc<ClusterState>| view.maintenance.contains(&node);
+        self.view.as_ref().is_some_and(in_maintenance)
+            || (self.level() >= Level::SECOND && self.peers.rooms.of(node) != DiskRoom::Enough)
+    }
+}

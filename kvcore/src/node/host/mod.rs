@@ -1,0 +1,343 @@
+//! A set of replicas that follows the view: it creates, ticks, drives and removes them, and moves their leaderships.
+//!
+//! The control has a host for group 0, and a shard has one for its partitions.
+
+mod desired;
+mod leadership;
+mod lifecycle;
+mod peers;
+mod reconcile;
+mod table;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use placement::NodeId;
+
+use self::desired::DesiredReplicas;
+use self::peers::Peers;
+use self::table::Replicas;
+use super::link::Change;
+use crate::cluster::{ClusterState, FOUNDING_REVISION};
+use crate::event::Effect;
+use crate::faults::{Faults, Hold};
+use crate::group::{Machine, Origin, Replica, Turn};
+use crate::ids::{Generation, GroupId, ReplicaId, Revision, SyncId};
+use crate::level::Level;
+use crate::message::GroupHeartbeat;
+use crate::read_gate::ReadGate;
+use crate::storage::{Boot, Store, StoreError};
+use crate::time::Time;
+
+/// A group in which nothing happens is looked after with every so manieth tick.
+const TICKS_PER_LOOK: u32 = 5;
+
+/// Which groups a host is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Scope {
+    Group0,
+    Partitions,
+}
+
+impl Scope {
+    pub fn has(self, group: GroupId) -> bool {
+        (group == GroupId::CLUSTER) == (self == Self::Group0)
+    }
+}
+
+/// Some of a node's replicas, and what they need to know of the node and the cluster.
+pub(super) struct Host<R> {
+    pub node: NodeId,
+    pub replicas: Replicas<R>,
+    pub view: Option<Arc<ClusterState>>,
+    pub peers: Peers,
+    /// Where a test holds plans back.
+    pub hold: Option<Hold>,
+    scope: Scope,
+    desired: DesiredReplicas,
+    is_handing_over: bool,
+    tombstones: BTreeSet<(GroupId, ReplicaId)>,
+    /// The highest generation ever current in a group while this process runs, so that a replica
+    /// created after another has ended never meets its data.
+    generations: BTreeMap<GroupId, Generation>,
+    leaders: BTreeMap<GroupId, Option<NodeId>>,
+    transferring: BTreeSet<GroupId>,
+    /// Groups that wait to be driven, and those that were in this turn.
+    dirty: BTreeSet<GroupId>,
+    driven: Vec<GroupId>,
+    ticks: u32,
+    /// Groups that this tick looks after.
+    looked_after: Vec<GroupId>,
+    logger: slog::Logger,
+}
+
+impl<R> Host<R> {
+    /// Starts the replicas of a scope from what is on disk, and takes them out of `boot`.
+    pub fn boot(
+        (node, scope): (NodeId, Scope),
+        boot: &mut Boot,
+        (origin, faults): (&Origin<'_>, Faults),
+        effects: &mut Vec<Effect<R>>,
+    ) -> Self {
+        let mut host = Self {
+            node,
+            replicas: Replicas::default(),
+            view: boot.view.clone(),
+            peers: Peers::new(origin.settings),
+            hold: None,
+            scope,
+            desired: DesiredReplicas::default(),
+            is_handing_over: false,
+            tombstones: boot
+                .tombstones
+                .iter()
+                .copied()
+                .filter(|(group, _)| scope.has(*group))
+                .collect(),
+            generations: BTreeMap::new(),
+            leaders: BTreeMap::new(),
+            transferring: BTreeSet::new(),
+            dirty: BTreeSet::new(),
+            driven: Vec::new(),
+            ticks: 0,
+            looked_after: Vec::new(),
+            logger: origin.logger.clone(),
+        };
+        for replica in boot.replicas.extract_if(.., |replica| scope.has(replica.group)) {
+            let machine = match scope {
+                // The state of a replica that was emptied stays on disk until a snapshot replaces it.
+                Scope::Group0 => Machine::Cluster(
+                    boot.cluster.clone().filter(|_| replica.progress.applied.index.get() > 0),
+                ),
+                Scope::Partitions => Machine::partition(),
+            };
+            let gate = ReadGate::new(faults.no_lease_check());
+            host.add(Replica::boot(replica, machine, gate, origin), effects);
+        }
+        for (group, built) in boot.offers.extract_if(.., |(group, _)| scope.has(*group)) {
+            if let Some(replica) = host.replicas.get_mut(group) {
+                replica.offers.found(&mut replica.raft, built, origin.now);
+            }
+        }
+        for copy in boot.partial_copies.extract_if(.., |copy| scope.has(copy.group)) {
+            if let Some(replica) = host.replicas.get_mut(copy.group) {
+                replica.incoming.partial_found(copy, origin.now);
+            }
+        }
+        host.follow_view(origin.settings);
+        host
+    }
+
+    /// Follows a change around the replicas.
+    pub fn follow(&mut self, change: Change, turn: &mut Turn<'_, R>) {
+        match change {
+            Change::View(view) => {
+                // A node that was there from the beginning starts from the founding view itself, which it
+                // accepted durably; a spare's first view is a later one, and its replicas come by snapshot.
+                let is_founding = self.view.is_none() && view.revision == FOUNDING_REVISION;
+                self.view = Some(Arc::clone(&view));
+                self.follow_view(turn.settings);
+                if is_founding {
+                    self.found_replicas(&view, turn);
+                }
+            }
+            Change::Heartbeat(node, heartbeat) => {
+                self.peers.note(node, heartbeat, turn.now);
+                if heartbeat.room < self.peers.rooms.of(node) {
+                    // Transfers to it that did not fit need not wait for their next attempt.
+                    self.retry_transfers(turn.now);
+                }
+                self.peers.rooms.note(node, heartbeat.room);
+            }
+            Change::PeerReplaced { node, is_chosen } => self.peer_replaced(node, is_chosen),
+            Change::DiskRoom(room) => {
+                self.peers.rooms.here = room;
+                self.peers.rooms.note(self.node, room);
+            }
+            Change::HandOver => self.is_handing_over = true,
+            Change::Hold(hold) => self.hold = hold,
+        }
+    }
+
+    fn peer_replaced(&mut self, node: NodeId, is_chosen: bool) {
+        for replica in self.replicas.iter_mut() {
+            if is_chosen {
+                replica.raft.forget_acknowledged(node);
+            }
+            let was_led = replica.raft.leader().is_some();
+            replica.prefix.peer_replaced(&mut replica.raft, node);
+            if was_led && replica.raft.leader().is_none() {
+                self.dirty.insert(replica.raft.group);
+            }
+        }
+    }
+
+    /// Retries the snapshot transfers that wait for their next attempt.
+    pub fn retry_transfers(&mut self, now: Time) {
+        self.replicas.iter_mut().for_each(|it| it.transfers.retry(&mut it.raft, now));
+    }
+
+    /// A replica, which is driven in this turn.
+    pub fn touch(&mut self, group: GroupId) -> Option<&mut Replica<R>> {
+        let replica = self.replicas.get_mut(group)?;
+        self.dirty.insert(group);
+        Some(replica)
+    }
+
+    /// The feature level in force.
+    pub fn level(&self) -> Level {
+        self.view.as_ref().map_or(Level::FIRST, |view| view.level)
+    }
+
+    /// The revision of the current view; 0 without one.
+    pub fn view_revision(&self) -> Revision {
+        self.view.as_ref().map_or(Revision(0), |view| view.revision)
+    }
+
+    /// Where a test holds plans back; nowhere in a released program.
+    pub fn held_at(&self) -> Option<Hold> {
+        self.hold.filter(|_| cfg!(feature = "faults"))
+    }
+
+    /// Whether this node and another may be in groups together.
+    pub fn may_speak(&self, from: NodeId) -> bool {
+        !self.is_barred(from) && !self.is_barred(self.node)
+    }
+
+    pub fn is_barred(&self, node: NodeId) -> bool {
+        self.view.as_ref().is_some_and(|view| view.is_barred(node))
+    }
+
+    /// Whether groups wait to be driven.
+    pub fn is_dirty(&self) -> bool {
+        !self.dirty.is_empty()
+    }
+
+    /// Whether a leadership is being transferred.
+    pub fn is_transferring(&self) -> bool {
+        !self.transferring.is_empty()
+    }
+
+    /// Bytes of the committed entries that wait to be applied.
+    pub fn unapplied_bytes(&self) -> u64 {
+        self.replicas.iter().map(|replica| replica.machine.unapplied_bytes()).sum()
+    }
+
+    /// Takes the heartbeat of a group at rest, and returns the response unless raft-rs gives it.
+    pub fn group_heartbeat(
+        &mut self,
+        from: NodeId,
+        (heartbeat, sent): (GroupHeartbeat, Time),
+        turn: &mut Turn<'_, R>,
+    ) -> Option<GroupHeartbeat> {
+        let replica = self.replicas.get_mut(heartbeat.group)?;
+        let is_theirs = replica.raft.may_speak_for(from, heartbeat.from);
+        let answer = is_theirs.then(|| replica.heartbeat(&heartbeat, sent, turn.now)).flatten();
+        if answer.is_none() {
+            replica.step(from, heartbeat.request(sent), turn);
+            self.dirty.insert(heartbeat.group);
+        }
+        answer
+    }
+
+    /// Takes the response to such a heartbeat.
+    pub fn group_heartbeat_answer(
+        &mut self,
+        from: NodeId,
+        (answer, sent): (GroupHeartbeat, Time),
+        turn: &mut Turn<'_, R>,
+    ) {
+        let Some(replica) = self.replicas.get_mut(answer.group) else { return };
+        let is_theirs = replica.raft.may_speak_for(from, answer.from);
+        if !is_theirs || !replica.heartbeat_answer(&answer, sent, turn.now) {
+            replica.step(from, answer.answer(sent), turn);
+            self.dirty.insert(answer.group);
+        }
+    }
+
+    /// Advances the replicas by so many ticks, and looks after those that need it.
+    pub fn tick_replicas(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
+        // A node that was evicted campaigns no more, and soon stops.
+        let ticks = if self.is_barred(self.node) { 0 } else { ticks };
+        self.ticks = self.ticks.wrapping_add(1);
+        self.looked_after.clear();
+        for replica in self.replicas.iter_mut() {
+            let group = replica.raft.group;
+            (0..ticks).for_each(|_| replica.tick(turn));
+            if replica.is_stirred() || group.get() % TICKS_PER_LOOK == self.ticks % TICKS_PER_LOOK {
+                if replica.look_after(turn) {
+                    self.dirty.insert(group);
+                }
+                self.looked_after.push(group);
+            }
+        }
+    }
+
+    /// Drives each group that waits for it, once.
+    ///
+    /// # Errors
+    /// The store's error: the node must stop.
+    pub fn drive<S: Store>(&mut self, turn: &mut Turn<'_, R>, store: &S) -> Result<(), StoreError> {
+        for group in std::mem::take(&mut self.dirty) {
+            let Some(replica) = self.replicas.get_mut(group) else { continue };
+            if replica.drive(turn, store)? {
+                self.dirty.insert(group);
+            }
+            self.driven.push(group);
+        }
+        Ok(())
+    }
+
+    /// Removes the replicas that have ended in this turn, and reports new leaders. Returns whether any was driven.
+    pub fn after_drive(&mut self, turn: &mut Turn<'_, R>) -> bool {
+        self.driven.sort_unstable();
+        self.driven.dedup();
+        for position in 0..self.driven.len() {
+            let group = self.driven[position];
+            let Some(replica) = self.replicas.get(group) else { continue };
+            if replica.has_ended() {
+                self.end_replica(group, turn);
+                continue;
+            }
+            let leader = replica.raft.leader_node();
+            if self.leaders.get(&group) != Some(&leader) {
+                self.leaders.insert(group, leader);
+                let here = replica.raft.is_leader();
+                turn.effects.push(Effect::LeaderChanged { group, leader, here });
+            }
+        }
+        !self.driven.is_empty()
+    }
+
+    /// Adds the last writes of the driven groups to the batch.
+    pub fn end_turn(&mut self, turn: &mut Turn<'_, R>) {
+        for &group in &self.driven {
+            if let Some(replica) = self.replicas.get_mut(group) {
+                replica.end_turn(turn);
+            }
+        }
+    }
+
+    /// The turn's batch is written: readers may see it. Adds the groups that wait for the turn's sync to `waiting`.
+    pub fn written(&mut self, sync: SyncId, waiting: &mut Vec<GroupId>) {
+        for group in self.driven.drain(..) {
+            let mut replica = self.replicas.get_mut(group);
+            if let Some(replica) = &mut replica {
+                replica.show_applied();
+                waiting.extend(replica.waits_for(sync).then_some(group));
+            }
+            if replica.is_some_and(|replica| replica.leadership.is_transferring()) {
+                self.transferring.insert(group);
+            } else {
+                self.transferring.remove(&group);
+            }
+        }
+    }
+
+    /// A fenced node serves no read and wants no turn.
+    pub fn fall_silent(&mut self) {
+        self.replicas.iter().for_each(|replica| replica.raft.gate().close());
+        self.dirty.clear();
+        self.transferring.clear();
+    }
+}
