@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvcore::{Faults, Settings};
-use kvnode::founding::FoundingOptions;
+use kvcore::decisions::bootstrap::FoundingOptions;
 use kvnode::http::{App, Face, HttpLimits, serve};
 use kvnode::node::{Node, NodeConfig};
 use kvnode::service::NodeService;

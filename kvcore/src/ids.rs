@@ -95,6 +95,13 @@ impl GroupId {
         self.0.checked_sub(1).map(PartitionId::new)
     }
 
+    /// The group in a sentence.
+    #[must_use]
+    pub fn describe(self) -> String {
+        self.partition()
+            .map_or_else(|| "the membership service".to_owned(), |it| format!("partition {it}"))
+    }
+
     /// The group as operators know it: the number of its partition, or `membership`.
     #[must_use]
     pub fn label(self) -> String {

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kvapi::plans::DiskRoom;
+use kvcore::report::Reports;
 use migration::readable_bytes;
 use placement::{Change, NodeId, PartitionId, PlanRefusal, RingPlan};
 use thiserror::Error;
 
-use crate::report::Reports;
 use crate::view::View;
 
 /// What is staged, as a plan: none if nothing is.

@@ -37,7 +37,6 @@ pub mod recovery;
 pub mod redis;
 pub mod registration;
 mod repairer;
-pub mod report;
 mod reporter;
 pub mod router;
 pub mod scrub;

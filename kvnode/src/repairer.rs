@@ -1,17 +1,15 @@
-//! Repairs without an operator: on group 0's leader, a member that has been down for long is given up by a plan of the
-//! cluster's own, which restores its copies on other nodes. Group 0 itself replaces a voter that is gone.
+//! Carries out the automatic evictions that [`kvcore::decisions::eviction`] decides, on group 0's leader.
 //!
 //! The plan is made like an operator's, under the same rules. Where they forbid it nothing changes, and an alarm says
 //! what is missing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvcore::GroupId;
-use kvcore::cluster::{
-    ClusterCommand, ClusterOutcome, ClusterState, PlanProposal, outdated_group0, overdue,
-};
+use kvcore::cluster::{ClusterCommand, ClusterOutcome, PlanProposal};
+use kvcore::decisions::eviction::{Eviction, EvictionTimers};
 use migration::PlanKind;
 use placement::{Change, NodeId};
 use tokio::time::sleep;
@@ -28,12 +26,8 @@ use crate::view::{View, ViewHandle};
 
 /// How often it is looked who is down.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Pause after a repair that was refused: it takes a survey of the whole cluster to try again.
-const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// Time for other nodes to tell what they hold, and for group 0 to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// A node that has not heard of group 0 for so long, which no election takes, cannot know who was back meanwhile.
-const VIEW_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// What repairs need of the node.
 pub(crate) struct Repairer {
@@ -47,37 +41,29 @@ pub(crate) struct Repairer {
 impl Repairer {
     /// Looks after the cluster for as long as the node runs.
     pub async fn run(self) {
-        // Every node takes the time, so that whoever leads next goes on counting.
-        let (mut down_since, mut missed_since) = (BTreeMap::new(), BTreeMap::new());
-        let mut not_before = Instant::now();
+        let mut timers = EvictionTimers::default();
         loop {
             sleep(LOOK_EVERY).await;
             let Some(view) = self.view.load() else { continue };
-            let now = Instant::now();
-            let is_expected = |node: &NodeId| view.state.maintenance.contains(node);
-            let age = self.view.age().unwrap_or_default();
-            note_who_is_down(&mut down_since, &view.state, age, now, |_| true);
-            note_who_is_down(&mut missed_since, &view.state, age, now, |node| !is_expected(node));
+            let now = clock::now();
+            timers.observe(&view.state, self.view.age().unwrap_or_default(), now);
             let group0 = self.groups.load().get(GroupId::CLUSTER).cloned();
             if !group0.is_some_and(|group| group.leads_here) {
                 self.alarms.set_standing(Standing::Unrepaired, None);
                 continue;
             }
-            let durations = |since: &BTreeMap<NodeId, Instant>| -> BTreeMap<NodeId, Duration> {
-                since.iter().map(|(node, since)| (*node, now - *since)).collect()
-            };
-            if let Some(without) = outdated_group0(&view.state, &durations(&down_since)) {
+            if let Some(without) = timers.outdated_voters(&view.state, now) {
                 let command = ClusterCommand::ChooseGroup0 { without };
                 // It is looked at again a second later.
-                let _ = self.router.cluster(command, now + ANSWER_TIMEOUT).await;
+                let _ = self.router.cluster(command, Instant::now() + ANSWER_TIMEOUT).await;
             }
-            let trouble = match overdue(&view.state, &durations(&missed_since)) {
-                None => None,
-                Some((nodes, Err(obstacle))) => Some((nodes, obstacle.to_string())),
-                Some((_, Ok(()))) if now < not_before => continue,
-                Some((nodes, Ok(()))) => {
-                    not_before = now + RETRY_PAUSE;
-                    self.give_up(&view, &nodes).await.err().map(|reason| (nodes, reason))
+            let trouble = match timers.decide(&view.state, now) {
+                Eviction::None => None,
+                Eviction::RetryLater => continue,
+                Eviction::Blocked(nodes, obstacle) => Some((nodes, obstacle.to_string())),
+                Eviction::Due(changes) => {
+                    let nodes = changes.iter().filter_map(Change::lost).collect();
+                    self.evict(&view, changes).await.err().map(|reason| (nodes, reason))
                 }
             };
             self.tell(&view, trouble);
@@ -85,12 +71,11 @@ impl Repairer {
     }
 
     /// Applies the plan that restores the copies of nodes elsewhere.
-    async fn give_up(&self, view: &Arc<View>, nodes: &BTreeSet<NodeId>) -> Result<(), String> {
+    async fn evict(&self, view: &Arc<View>, changes: Vec<Change>) -> Result<(), String> {
         let deadline = Instant::now() + ANSWER_TIMEOUT;
-        let changes: Vec<Change> = nodes.iter().map(|node| change(view, *node)).collect();
         let reports = self.reporter.all(view, deadline).await;
         let made = {
-            let (view, changes) = (Arc::clone(view), changes.clone());
+            let view = Arc::clone(view);
             tokio::task::spawn_blocking(move || prepare(&view, &changes, reports)).await
         };
         let prepared = made.map_err(|error| error.to_string())?.map_err(|it| it.to_string())?;
@@ -125,60 +110,5 @@ impl Repairer {
         if self.alarms.set_standing(Standing::Unrepaired, Some(detail.clone())) {
             tracing::warn!(node = %names, "{detail}");
         }
-    }
-}
-
-/// Notes since when nodes have been down, of those that count, by a state of this age.
-fn note_who_is_down(
-    since: &mut BTreeMap<NodeId, Instant>,
-    state: &ClusterState,
-    age: Duration,
-    now: Instant,
-    counts: impl Fn(&NodeId) -> bool,
-) {
-    let is_down = |node: &NodeId| age < VIEW_AGE_MAX && counts(node) && state.is_down(*node);
-    since.retain(|node, _| is_down(node));
-    for node in state.nodes.keys().filter(|node| is_down(node)) {
-        since.entry(*node).or_insert(now);
-    }
-}
-
-/// A new node that has registered under the name of the old one takes its place; else all others do.
-fn change(view: &View, node: NodeId) -> Change {
-    match view.state.successor(node).and_then(|new| view.spec(new)) {
-        Some(new) => Change::ReplaceLost { old: node, new },
-        None => Change::Remove(node),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use kvcore::cluster::Health;
-
-    use super::*;
-    use crate::http::tests::fake::first_view;
-
-    #[test]
-    fn a_node_that_was_back_is_down_since_it_failed_again() {
-        let (mut state, node) = ((*first_view().state).clone(), NodeId::from_u128(2));
-        let (mut since, mut now) = (BTreeMap::new(), Instant::now());
-        for health in [Health::Down, Health::Up, Health::Down, Health::Down] {
-            now += LOOK_EVERY;
-            state.nodes.get_mut(&node).unwrap().health = health;
-            note_who_is_down(&mut since, &state, Duration::ZERO, now, |_| true);
-        }
-        assert_eq!(since, BTreeMap::from([(node, now - LOOK_EVERY)]));
-    }
-
-    #[test]
-    fn a_node_that_was_cut_off_counts_anew() {
-        let (mut state, node) = ((*first_view().state).clone(), NodeId::from_u128(2));
-        state.nodes.get_mut(&node).unwrap().health = Health::Down;
-        let (mut since, mut now) = (BTreeMap::new(), Instant::now());
-        for age in [Duration::ZERO, VIEW_AGE_MAX, Duration::ZERO] {
-            now += VIEW_AGE_MAX;
-            note_who_is_down(&mut since, &state, age, now, |_| true);
-        }
-        assert_eq!(since, BTreeMap::from([(node, now)]));
     }
 }

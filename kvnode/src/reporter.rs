@@ -9,6 +9,7 @@ use futures_util::future::join_all;
 use kvcore::event::Alarm;
 use kvcore::group::GroupSummary;
 use kvcore::message::DiskRoom;
+use kvcore::report::{AlarmReport, NodeReport, RaftReport, ReplicaReport};
 use kvcore::{GroupId, Level};
 use placement::{NodeId, PartitionId};
 use storage::{CountedReplica, Database, DiskGuard};
@@ -18,7 +19,6 @@ use crate::clock;
 use crate::core_handle::CoreHandle;
 use crate::groups::GroupTable;
 use crate::identity::LocalNode;
-use crate::report::{AlarmReport, NodeReport, RaftReport, ReplicaReport};
 use crate::transport::{PeerAnswer, PeerRequest, Peers};
 use crate::view::View;
 

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use kvapi::scrub::{PartitionDifference, ScrubStatus};
 use kvcore::cluster::ClusterCommand;
+use kvcore::decisions::survey::Survey;
 use kvcore::group::Difference;
+use kvcore::report::{Part, RaftReport, Reports};
 use placement::{NodeId, NodeName, PartitionId};
 
 use crate::describe::plans::name_of;
-use crate::describe::survey::Survey;
 use crate::describe::words::all_of;
 use crate::orders::{OrderError, REPORT_TIMEOUT, newest_view, order, shown};
-use crate::report::{Part, RaftReport, Reports};
 use crate::service::Service;
 use crate::view::View;
 
@@ -114,7 +114,8 @@ fn describe(view: &View, reports: &Reports) -> ScrubStatus {
         range: difference.range.clone(),
         alike: difference.alike.iter().map(names).collect(),
     });
-    let survey = Survey { view, reports, is_live: |node| reports.contains_key(&node) };
+    let survey =
+        Survey { state: &view.state, reports, is_live: |node| reports.contains_key(&node) };
     ScrubStatus {
         every_ms: u64::try_from(every.as_millis()).unwrap_or(u64::MAX),
         ordered_at: (ordered_ms > 0).then_some(ordered_ms),

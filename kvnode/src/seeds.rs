@@ -7,22 +7,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use kvcore::ClusterId;
+use kvcore::decisions::bootstrap::SeedInCluster;
 
 use crate::transport::{PeerAnswer, PeerRequest, Peers};
 
 /// Seeds that do not respond must not use up the timeout of a bootstrap.
 const TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A seed that belongs to a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the seed {address} belongs to cluster {cluster}")]
-pub struct SeedInCluster {
-    /// Its peer address.
-    pub address: String,
-    /// Its cluster.
-    pub cluster: ClusterId,
-}
 
 /// A node's seeds, without the node itself. Cheap to clone.
 #[derive(Clone, Debug)]

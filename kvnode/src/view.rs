@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use kvcore::cluster::{ClusterState, Health, NodeRecord};
+use kvcore::cluster::{ClusterState, NodeRecord};
 use kvcore::{GroupId, Revision, Time};
-use placement::{Epoch, NodeId, NodeName, NodeSpec, NodeState, PartitionId, Ring};
+use placement::{Epoch, NodeId, NodeName, PartitionId, Ring};
 use tokio::sync::watch;
 
 use crate::clock;
@@ -55,29 +55,6 @@ impl View {
     #[must_use]
     pub fn name_of(&self, node: NodeId) -> Option<&NodeName> {
         self.node(node).map(|record| &record.registration.name)
-    }
-
-    /// Whether nobody misses a node: it has left, or it is down and a living node has its address, as after its disk was lost.
-    pub(crate) fn is_gone(&self, node: NodeId) -> bool {
-        let Some(record) = self.node(node) else { return true };
-        let address = &record.registration.peer_address;
-        let has_it = |other: &NodeRecord| {
-            other.health != Health::Down && other.registration.peer_address == *address
-        };
-        record.health == Health::Down && self.state.nodes.values().any(has_it)
-    }
-
-    /// A node of the directory as a ring would have it.
-    #[must_use]
-    pub fn spec(&self, node: NodeId) -> Option<NodeSpec> {
-        let said = &self.node(node)?.registration;
-        Some(NodeSpec {
-            id: node,
-            name: said.name.clone(),
-            zone: said.zone.clone(),
-            weight: said.weight,
-            state: NodeState::Active,
-        })
     }
 
     /// The nodes that should hold a partition, the primary first.

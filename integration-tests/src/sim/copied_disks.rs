@@ -2,14 +2,12 @@
 //!
 //! Acknowledged writes may be lost here, so the oracle is off, and [`super::invariants::histories`] says what holds.
 
-use std::collections::BTreeSet;
-
 use kvcore::cluster::{ClusterCommand, Continuation, PlanProposal};
 use kvcore::group::Role;
 use kvcore::message::PeerMessage;
 use kvcore::{Event, GroupId, Level};
 use migration::PlanKind;
-use placement::{Change, NodeId};
+use placement::Change;
 
 use super::disk::Disk;
 use super::invariants::histories::Histories;
@@ -365,31 +363,23 @@ impl Operator {
                 }
             });
             let left: Vec<usize> = machines.filter(is_reached).collect();
-            let is_left = |id: &&NodeId| left.iter().any(|it| self.world.nodes[*it].id == **id);
-            let gone: BTreeSet<NodeId> = view
-                .group0
-                .iter()
-                .chain(view.replicas.iter().flatten())
-                .map(|it| &it.node)
-                .filter(|id| !is_left(id))
-                .copied()
-                .collect();
+            let found = self.world.findings(&view, &left);
             let leader = left.iter().copied().find(|it| {
                 self.world.summary(*it, GroupId::CLUSTER).is_some_and(|it| it.role == Role::Leader)
             });
             let Some(leader) = leader else {
-                self.world.recover_group0_from(&left, gone);
+                self.world.recover_group0(&found, &left);
                 self.work(2 * SECONDS)?;
                 continue;
             };
-            let mut partitions = self.world.continuations(&view, &left);
+            let mut partitions: Vec<_> = found.continuations().collect();
             partitions.retain(|(it, from)| {
                 *from != Continuation::Empty || view.home_of_empty(*it).is_some()
             });
             self.world.counters.partitions_restarted +=
                 partitions.iter().filter(|(_, it)| *it == Continuation::Empty).count() as u64;
             if !partitions.is_empty() {
-                let command = self.world.recovery_command(gone, partitions);
+                let command = self.world.recovery_command(found, partitions);
                 self.order(leader, command);
             }
             let barred: Vec<Change> =

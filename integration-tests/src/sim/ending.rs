@@ -88,6 +88,7 @@ impl World {
         self.run_until("one state everywhere", until.saturating_sub(self.now), |world| {
             groups.iter().all(|group| world.has_settled(*group))
         })?;
+        self.run_until("readiness of all members", RECOVERY, Self::are_members_ready)?;
         let unanswered = self.asked.values().next();
         if let Some(asked) = unanswered {
             let seen = format!("{asked:?} was never answered; {}", self.picture());

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvcore::cluster::{ClusterState, Founding, Registration, found};
+use kvcore::cluster::{ClusterState, Registration};
+use kvcore::decisions::bootstrap::{self, Candidate, FoundingOptions};
 use kvcore::{ClusterId, GroupId, ReplicaId};
 use placement::{
     NodeId, NodeName, PartitionBits, PartitionId, ReplicationFactor, TokenPolicy, Weight, Zone,
@@ -44,19 +45,26 @@ pub fn registration(number: usize, id: NodeId, setup: &Setup) -> Registration {
 
 /// The first state of a cluster of the founders.
 pub fn found_cluster(setup: &Setup) -> Arc<ClusterState> {
-    let founding = Founding {
-        cluster: ClusterId(7),
-        founders: (0..setup.founders)
-            .map(|number| registration(number, node_id(number, 0), setup))
-            .collect(),
+    let candidate = |number| {
+        let registration = registration(number, node_id(number, 0), setup);
+        Candidate {
+            address: registration.peer_address.clone(),
+            registration,
+            level: setup.level,
+            member: None,
+        }
+    };
+    let mut candidates: Vec<Candidate> = (0..setup.founders).map(candidate).collect();
+    let accepted = bootstrap::resume(&mut candidates).expect("the nodes are distinct");
+    let options = FoundingOptions {
         partition_bits: PartitionBits::new(setup.partition_bits).expect("few partitions"),
         replication_factor: ReplicationFactor::new(3).expect("three copies"),
         vnodes_per_node: 4,
         policy: TokenPolicy::Balanced,
-        now_ms: 0,
-        level: setup.level,
     };
-    Arc::new(found(&founding).expect("nodes with distinct names found a cluster"))
+    let state = accepted
+        .map_or_else(|| bootstrap::first_state(&candidates, &options, None, (ClusterId(7), 0)), Ok);
+    Arc::new(state.expect("empty nodes can form a cluster"))
 }
 
 /// Keys for clients, wherever their hashes put them, and a journal.

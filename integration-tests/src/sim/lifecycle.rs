@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use kvcore::decisions::bootstrap;
 use kvcore::{ClusterClock, Core, CoreConfig, Event};
 
 use super::node::Process;
@@ -91,6 +92,7 @@ impl World {
             incarnation,
             met: BTreeMap::new(),
             clock,
+            eviction: Default::default(),
             gates: BTreeMap::new(),
             inbox: Vec::new(),
             turn_at: None,
@@ -109,7 +111,8 @@ impl World {
         if !has_view || returns {
             // A founder is told until its view is durable; a spare learns where the cluster is, and who was away for
             // long what has become of it.
-            let is_founder = self.founding.nodes.contains_key(&self.nodes[number].id);
+            let is_founder =
+                bootstrap::check_offer(self.nodes[number].id, &self.founding, None).is_ok();
             let view = if is_founder && !returns {
                 Arc::clone(&self.founding)
             } else {
@@ -126,6 +129,7 @@ impl World {
     pub(super) fn read_wall_clock(&mut self, number: usize) {
         let unix_ms = self.nodes[number].wall_ms(self.now);
         self.tell(number, Event::WallClock { unix_ms });
+        self.look_for_evictions(number);
         let incarnation = self.nodes[number].incarnation;
         self.after(SECONDS, Happening::WallClock { node: number, incarnation });
     }

@@ -14,6 +14,7 @@
 
 pub mod clients;
 pub mod copied_disks;
+mod decisions;
 pub mod disk;
 pub mod ending;
 pub mod fixtures;

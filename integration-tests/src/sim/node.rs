@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use kvcore::decisions::eviction::EvictionTimers;
 use kvcore::group::Role;
 use kvcore::identity::Incarnation;
 use kvcore::partition::RecordMap;
@@ -102,6 +103,8 @@ pub struct Process {
     pub met: BTreeMap<NodeId, Incarnation>,
     /// What time it is for the cluster.
     pub clock: Arc<ClusterClock>,
+    /// For how long it has seen other nodes down.
+    pub eviction: EvictionTimers,
     /// What reads go through.
     pub gates: BTreeMap<GroupId, Arc<ReadGate>>,
     /// Events that wait for the next turn.

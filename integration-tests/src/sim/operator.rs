@@ -7,12 +7,11 @@
 use std::sync::Arc;
 
 use kvcore::cluster::{
-    ClusterCommand, ClusterState, Health, NodeRecord, PlanProposal, SettingsChange, is_repair,
-    rollback_order,
+    ClusterCommand, ClusterState, PlanProposal, SettingsChange, is_repair, rollback_order,
 };
+use kvcore::decisions::maintenance;
 use kvcore::partition::Command;
 use kvcore::{Event, GroupId, Level};
-use migration::PlanKind;
 use placement::{Change, NodeId, NodeSpec, NodeState, RingPlan, Weight};
 
 use super::fixtures::registration;
@@ -62,8 +61,13 @@ impl World {
         if self.rng.chance(50) {
             self.finish_upgrade(leader, &view);
         }
-        if self.rng.chance(100) {
-            self.choose_group0(leader, &view);
+        if view.level == Level::NEWEST && self.rng.chance(100) {
+            self.toggle_maintenance(leader, &view);
+        }
+        if view.level == Level::NEWEST && view.settings.repair_after_ms.is_none() {
+            let repair_after_ms = Some(self.rng.within(&(1..3000)));
+            let change = SettingsChange { repair_after_ms, ..SettingsChange::default() };
+            self.order(leader, ClusterCommand::Configure(change));
         }
         if view.level == Level::NEWEST && self.rng.chance(100) {
             self.order(leader, ClusterCommand::Scrub { at_ms: 0 });
@@ -291,8 +295,9 @@ impl World {
                 Some(new) => Change::ReplaceLost { old: id, new: spec(view, new) },
                 None => Change::Remove(id),
             };
-            if view.level == Level::NEWEST && self.rng.chance(500) {
-                return self.repair_by_itself(leader, view, change);
+            if view.level == Level::NEWEST && !self.clearing && self.rng.chance(500) {
+                // It is left to the cluster.
+                return;
             }
             if view.draft != [change.clone()] {
                 self.order(leader, ClusterCommand::ClearDraft);
@@ -308,25 +313,14 @@ impl World {
         }
     }
 
-    /// The cluster gives up a lost node by a plan of its own, beside what operators have staged.
-    fn repair_by_itself(&mut self, leader: usize, view: &ClusterState, change: Change) {
-        let Ok(plan) = placement::plan(&view.ring, &[change], &view.settings.rules()) else {
-            return;
-        };
-        self.counters.repairs_by_itself += 1;
-        let order = PlanProposal::of(&plan, self.now / MILLIS);
-        let order = PlanProposal { kind: PlanKind::Repair, ..order };
-        self.order(leader, ClusterCommand::Apply(Box::new(order)));
-    }
-
-    /// Group 0 is to do without voters that are down.
-    fn choose_group0(&mut self, leader: usize, view: &ClusterState) {
-        if view.level < Level::NEWEST {
-            return;
+    /// Ends a node's maintenance, or begins one where that is safe.
+    fn toggle_maintenance(&mut self, leader: usize, view: &ClusterState) {
+        let drawn = self.rng.index(self.nodes.len());
+        let node = view.maintenance.first().copied().unwrap_or(self.nodes[drawn].id);
+        let on = view.maintenance.is_empty();
+        if !on || maintenance::check(view, node).is_ok() {
+            self.order(leader, ClusterCommand::SetMaintenance { node, on });
         }
-        let is_down = |record: &&NodeRecord| record.health == Health::Down;
-        let without = view.nodes.values().filter(is_down).map(|it| it.registration.id).collect();
-        self.order(leader, ClusterCommand::ChooseGroup0 { without });
     }
 
     fn stop_plan(&mut self, leader: usize, view: &ClusterState) {

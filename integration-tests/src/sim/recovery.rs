@@ -3,14 +3,11 @@
 //!
 //! What is left has all that anybody could know of, so that the reference holds from then on as before.
 
-use std::collections::BTreeSet;
-
-use kvcore::cluster::{
-    ClusterCommand, ClusterState, Continuation, RecoveryId, RecoveryOrder, newest_state,
-};
+use kvcore::cluster::{ClusterCommand, Continuation, RecoveryId, RecoveryOrder};
 use kvcore::configuration::Configuration;
+use kvcore::decisions::recovery::Findings;
 use kvcore::{Event, GroupId, Level};
-use placement::{NodeId, PartitionId};
+use placement::PartitionId;
 
 use super::profile::MILLIS;
 use super::world::{Asker, World};
@@ -89,84 +86,39 @@ impl World {
         let views = running.filter_map(|number| Some((self.view_of(number)?, number)));
         let Some((view, _)) = views.max_by_key(|(view, _)| view.revision) else { return };
         let left: Vec<usize> = (0..self.nodes.len()).filter(|it| !self.nodes[*it].lost).collect();
-        let gone = self.lost_members(&view);
-        if self.is_stuck(&view, GroupId::CLUSTER, &left) {
-            return self.recover_group0_from(&left, gone);
+        let found = self.findings(&view, &left);
+        if found.group0.is_some() {
+            return self.recover_group0(&found, &left);
         }
-        let mut partitions = self.continuations(&view, &left);
-        partitions.retain(|(_, from)| *from != Continuation::Empty);
+        let partitions = found.continuations().filter(|(_, from)| *from != Continuation::Empty);
+        let partitions: Vec<_> = partitions.collect();
         if let Some(leader) = self.leader(GroupId::CLUSTER).filter(|_| !partitions.is_empty()) {
-            let command = self.recovery_command(gone, partitions);
+            let command = self.recovery_command(found, partitions);
             self.order(leader, command);
         }
     }
 
-    /// What each partition can continue from that has no majority among these nodes.
-    pub(super) fn continuations(
-        &self,
-        view: &ClusterState,
-        left: &[usize],
-    ) -> Vec<(PartitionId, Continuation)> {
-        let stuck =
-            |partition: &PartitionId| self.is_stuck(view, GroupId::of_partition(*partition), left);
-        let continuation = |partition: PartitionId| {
-            let here = |it: &usize| {
-                Some((
-                    self.nodes[*it].id,
-                    self.summary(*it, GroupId::of_partition(partition))?.remnant(),
-                ))
-            };
-            let newest = view.newest_replica(partition, left.iter().filter_map(here));
-            (
-                partition,
-                newest.map_or(Continuation::Empty, |(_, it)| {
-                    Continuation::Replica(it.replica, it.last)
-                }),
-            )
-        };
-        view.ring.partition_bits().partitions().filter(stuck).map(continuation).collect()
-    }
-
     pub(super) fn recovery_command(
         &mut self,
-        gone: BTreeSet<NodeId>,
+        Findings { gone, voteless, .. }: Findings,
         partitions: Vec<(PartitionId, Continuation)>,
     ) -> ClusterCommand {
         RecoveryOrder {
             id: RecoveryId(self.rng.draw()),
             gone,
             partitions,
-            voteless: BTreeSet::new(),
+            voteless,
             at_ms: self.now / MILLIS,
         }
         .command(Level::NEWEST)
     }
 
-    /// Whether a group has no majority among the nodes that are left, by the newest configuration there.
-    fn is_stuck(&self, view: &ClusterState, group: GroupId, left: &[usize]) -> bool {
-        let here = left.iter().filter_map(|number| self.summary(*number, group));
-        let newest = here.filter(|it| it.applied.get() > 0).max_by_key(|it| (it.applied, it.term));
-        let wanted = || Configuration::of_voters(&view.desired(group).voters);
-        let now = newest.map_or_else(wanted, |it| it.configuration);
-        !self.is_majority(left, &now)
-    }
-
-    /// The nodes that are lost, and that the cluster has yet to give up.
-    fn lost_members(&self, view: &ClusterState) -> BTreeSet<NodeId> {
-        let lost = self.nodes.iter().filter(|node| node.lost).map(|node| node.id);
-        lost.filter(|id| view.nodes.contains_key(id) && !view.is_barred(*id)).collect()
-    }
-
-    /// Has group 0 continue from the one of these nodes that knows most.
-    pub(super) fn recover_group0_from(&mut self, left: &[usize], gone: BTreeSet<NodeId>) {
-        let knows = |number: &usize| {
-            let replica = self.summary(*number, GroupId::CLUSTER).map(|it| it.remnant());
-            Some((self.nodes[*number].id, self.view_of(*number)?.revision, replica))
-        };
-        let newest = newest_state(left.iter().filter_map(knows));
-        let Some(&from) = left.iter().find(|it| Some(self.nodes[**it].id) == newest) else {
+    /// Has group 0 continue from the one of these nodes that was found to know most.
+    pub(super) fn recover_group0(&mut self, found: &Findings, left: &[usize]) {
+        let Some(&from) = left.iter().find(|it| Some(self.nodes[**it].id) == found.group0) else {
             return;
         };
+        let gone = found.gone.clone();
         let _ = self.ask(from, GroupId::CLUSTER, Asker::Script, |reply| Event::RecoverGroup0 {
             gone,
             reply,

@@ -51,7 +51,7 @@ impl ClusterState {
     }
 
     /// The voters of each partition.
-    fn all_voters(&self) -> impl Iterator<Item = (PartitionId, Vec<Member>)> {
+    pub(crate) fn all_voters(&self) -> impl Iterator<Item = (PartitionId, Vec<Member>)> {
         let mut swaps: BTreeMap<PartitionId, Vec<&Move>> = BTreeMap::new();
         for moved in self.open_moves().filter(|moved| is_swapping(moved)) {
             swaps.entry(moved.partition).or_default().push(moved);
@@ -59,22 +59,6 @@ impl ClusterState {
         self.ring.partition_bits().partitions().map(move |partition| {
             (partition, self.voters_until(partition, swaps.remove(&partition).unwrap_or_default()))
         })
-    }
-
-    /// How many partitions would lose their majority with a node only because others of their nodes are missing now.
-    #[must_use]
-    pub fn held_up_by(&self, node: NodeId) -> usize {
-        let is_up = |other: NodeId| {
-            self.nodes.get(&other).is_some_and(|record| record.health == Health::Up)
-        };
-        let is_held_up = |(_, voters): &(PartitionId, Vec<Member>)| {
-            let others = || voters.iter().filter(|voter| voter.node != node);
-            let majority = voters.len() / 2 + 1;
-            others().count() < voters.len()
-                && others().count() >= majority
-                && others().filter(|voter| is_up(voter.node)).count() < majority
-        };
-        self.all_voters().filter(is_held_up).count()
     }
 
     /// Whom a partition needs that may have lost its majority; none if it has one. While its voters are swapped, it needs

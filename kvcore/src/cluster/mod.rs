@@ -14,7 +14,6 @@ mod node_state;
 mod plans;
 mod rate_limits;
 mod recovery;
-mod repair;
 mod rules;
 mod settings;
 mod state;
@@ -35,7 +34,6 @@ pub use node_state::node_state;
 pub use plans::{leads_nowhere, rollback_order};
 pub use rate_limits::{RateLimit, RateLimits};
 pub use recovery::{Continuation, Recovery, RecoveryOrder, RecoveryOrigin, Survivor, refounded};
-pub use repair::{RepairObstacle, outdated_group0, overdue};
 pub use rules::{is_repair, returned};
 pub use settings::{ClusterSettings, CopyLimits, SettingsChange};
 pub use state::{
@@ -43,6 +41,7 @@ pub use state::{
     check_successor,
 };
 pub use survivors::{Remnant, history_of, is_part_of, newest_state};
+pub(crate) use voters::group0_without;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

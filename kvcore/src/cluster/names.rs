@@ -3,13 +3,37 @@
 //!
 //! Which of them is which follows from ring, plans and departures, and is kept nowhere.
 
-use placement::{Change, NodeId, NodeName};
+use placement::{Change, NodeId, NodeName, NodeSpec, NodeState};
 
 use super::command::ClusterRefusal;
 use super::plans::{depart, strike_off};
 use super::state::{ClusterState, Health, NodeRecord, Registration};
 
 impl ClusterState {
+    /// Whether nobody misses a node: it has left, or it is down and a living node has its address, as after its disk was lost.
+    #[must_use]
+    pub fn is_gone(&self, node: NodeId) -> bool {
+        let Some(record) = self.nodes.get(&node) else { return true };
+        let address = &record.registration.peer_address;
+        let has_it = |other: &NodeRecord| {
+            other.health != Health::Down && other.registration.peer_address == *address
+        };
+        record.health == Health::Down && self.nodes.values().any(has_it)
+    }
+
+    /// A node of the directory as a ring would have it.
+    #[must_use]
+    pub fn spec(&self, node: NodeId) -> Option<NodeSpec> {
+        let said = &self.nodes.get(&node)?.registration;
+        Some(NodeSpec {
+            id: node,
+            name: said.name.clone(),
+            zone: said.zone.clone(),
+            weight: said.weight,
+            state: NodeState::Active,
+        })
+    }
+
     /// The node that operators mean by a name: the member, else who else has it. One that was given
     /// up comes last.
     #[must_use]

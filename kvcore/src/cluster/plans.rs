@@ -14,7 +14,6 @@ use placement::{
 
 use super::command::{ClusterOutcome, ClusterRefusal, PlanProposal};
 use super::names::dismiss_others;
-use super::repair::repair_under_way;
 use super::rules::{check_down, check_lost, check_nodes, check_protected, is_repair};
 use super::state::{ClusterState, Departure, EpochRecord, NodeRecord};
 use super::voters::choose_group0;
@@ -115,7 +114,7 @@ fn check_alone(state: &ClusterState, changes: &[Change]) -> Result<(), ClusterRe
     if changes.iter().all(|change| is_barred(state, change)) {
         return Ok(());
     }
-    if let Some(plan) = repair_under_way(state) {
+    if let Some(plan) = state.repair_under_way() {
         return Err(ClusterRefusal::PlanUnderWay { plan: plan.id });
     }
     match changes {

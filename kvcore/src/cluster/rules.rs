@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use migration::Plan;
 use placement::{Change, NodeId, Ring, Topology, check_protection};
 
 use super::command::ClusterRefusal;
@@ -60,4 +61,12 @@ pub(super) fn check_protected(
         rule: refusal.rule().to_owned(),
         reason: refusal.to_string(),
     })
+}
+
+impl ClusterState {
+    /// A plan that rebuilds the replicas of a node that is gone, and has yet to get there by itself.
+    pub(crate) fn repair_under_way(&self) -> Option<&Plan> {
+        let mut open = self.plans.iter().filter(|plan| !plan.is_over());
+        open.find(|plan| plan.lost().next().is_some() && plan.is_under_way())
+    }
 }

@@ -8,11 +8,12 @@ use placement::{
 
 use super::*;
 use crate::codec;
+use crate::decisions::eviction::{RepairObstacle, outdated_group0, overdue};
 use crate::ids::{ClusterId, GroupId, LogIndex, Revision};
 use crate::level::Level;
 use crate::time::Time;
 
-fn registration(number: u128, zone: &str) -> Registration {
+pub(crate) fn registration(number: u128, zone: &str) -> Registration {
     Registration {
         id: NodeId::from_u128(number),
         name: NodeName::parse(&format!("n{number}")).unwrap(),
@@ -37,7 +38,7 @@ fn founding(zones: &[&str]) -> Founding {
     }
 }
 
-fn founded(zones: &[&str]) -> ClusterState {
+pub(crate) fn founded(zones: &[&str]) -> ClusterState {
     found(&founding(zones)).unwrap()
 }
 

@@ -59,7 +59,7 @@ pub(super) fn choose_group0(state: &mut ClusterState) {
 
 /// The nodes that should vote in group 0 once these, which are down, have lost their vote; those that vote now if
 /// too few live to take their place.
-pub(super) fn group0_without(state: &ClusterState, gone: &BTreeSet<NodeId>) -> Vec<NodeId> {
+pub(crate) fn group0_without(state: &ClusterState, gone: &BTreeSet<NodeId>) -> Vec<NodeId> {
     of_the_living(state, gone).unwrap_or_else(|| current(state))
 }
 

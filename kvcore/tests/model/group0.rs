@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvcore::cluster::{
-    ClusterCommand, ClusterState, Health, PlanProposal, overdue, rollback_order,
-};
+use kvcore::cluster::{ClusterCommand, ClusterState, Health, PlanProposal, rollback_order};
+use kvcore::decisions::eviction::overdue;
 use migration::{AbortReason, Advance, Move, Phase, PlanKind, Signals, Stage, Step, Transition};
 use placement::{Change, NodeId, plan};
 

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use kvapi::plans::MoveStage;
 use kvcore::cluster::Health;
+use kvcore::decisions::survey::Survey;
+use kvcore::report::{ALARM_CODES, NodeReport, Part, ReplicaReport, Reports};
 use migration::Plan;
 use placement::NodeId;
 
 use super::plans::{copied_bytes, stage};
-use super::survey::Survey;
 use crate::hot_keys::HottestKeys;
 use crate::metrics::gauge;
-use crate::report::{ALARM_CODES, NodeReport, Part, ReplicaReport, Reports};
 use crate::view::View;
 
 /// The cluster state is confirmed every two seconds. One that is older than this shows that its group
@@ -109,7 +109,7 @@ fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_
         let is_up = view.node(node).is_some_and(|record| record.health != Health::Down);
         node == here || (is_up && !is_cut_off(node))
     };
-    let survey = Survey { view, reports: own, is_live };
+    let survey = Survey { state: &view.state, reports: own, is_live };
     let (partitions, cluster_group) = (survey.partitions(), survey.cluster_group());
     let gauges = [
         ("ringkv_partitions", "Number of partitions in the cluster.", partitions.groups),

@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use kvapi::admin::{Alarm, NodeInfo, NodeStage, NodeStatus, ReplicaInfo, ReplicaRole};
 use kvcore::ClusterId;
 use kvcore::cluster::Registration;
+use kvcore::report::{AlarmReport, NodeReport, Part, ReplicaReport, Reports};
 use placement::NodeId;
 
 use super::plans::with_names;
 use super::verdict::is_down;
 use super::words::all_of;
-use crate::report::Reports;
-use crate::report::{AlarmReport, NodeReport, Part, ReplicaReport};
 use crate::view::View;
 
 /// A node that reports.

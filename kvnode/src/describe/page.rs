@@ -6,18 +6,20 @@ use std::collections::BTreeMap;
 use kvapi::moment::utc;
 use kvapi::plans::{Cause, DraftAnswer, MoveRecord, MoveStage, PlanPreview, PlanRecord, Remark};
 use kvapi::{ClusterStatus, NodeCondition, NodeStatus};
+use kvcore::decisions::survey::Survey;
+use kvcore::report::Reports;
 use placement::{NodeId, NodeName};
 use webui::{
     Alarm, Cluster, Condition, Health, HotKey, HotKeys, Load, Move, Node, Outcome, Partition, Plan,
     Preview, Served, Stage, Staged, Step, Traffic, Wait,
 };
 
-use super::plans::{self, name_of};
-use super::survey::Survey;
+use super::plans;
+use super::plans::name_of;
 use crate::hot_keys::{HottestKeys, Ranking, add_up};
 use crate::metrics::{Latencies, Totals};
-use crate::report::Reports;
-use crate::traffic::{self, Lately};
+use crate::traffic;
+use crate::traffic::Lately;
 use crate::view::View;
 
 /// Hot keys of each kind that are shown.
@@ -100,7 +102,8 @@ impl Look<'_> {
         let places: BTreeMap<NodeId, usize> = places.collect();
         let place = |node: &NodeId| places.get(node).copied();
         let leaders =
-            Survey { view, reports, is_live: |node| reports.contains_key(&node) }.leaders();
+            Survey { state: &view.state, reports, is_live: |node| reports.contains_key(&node) }
+                .leaders();
         let partition = |partition| Partition {
             owners: view.owners(partition).filter_map(|node| place(&node)).collect(),
             leader: leaders.get(&partition).and_then(place),

@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 
 use kvapi::admin::{PartitionReport, PartitionStats, ReplicaRole, ReplicaStats};
+use kvcore::report::{NodeReport, Part, ReplicaReport, Reports};
 use placement::NodeName;
 
 use super::nodes::role;
-use crate::report::{NodeReport, Part, ReplicaReport, Reports};
 use crate::view::View;
 
 /// Most replicas with series of their own in the metrics: those that are asked for most. A node of the
@@ -95,7 +95,7 @@ mod tests {
     use placement::PartitionId;
 
     use super::*;
-    use crate::report::RaftReport;
+    use kvcore::report::RaftReport;
 
     #[test]
     fn the_metrics_name_the_busiest_replicas_and_no_more() {

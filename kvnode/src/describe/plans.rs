@@ -9,6 +9,7 @@ use kvapi::plans::{
     PlanSummary, PlanWhy, SignalsRecord, Why, WhyAnswer,
 };
 use kvcore::cluster;
+use kvcore::report::{NodeReport, Reports};
 use migration::{
     Gate, Move, MoveId, Obstacle, Phase, Plan, PlanId, PlanKind, Signals, Stage, Step,
 };
@@ -16,7 +17,6 @@ use placement::{Change, NodeId, PartitionId};
 
 use super::words::all_of;
 use crate::clock;
-use crate::report::{NodeReport, Reports};
 use crate::view::View;
 
 /// Most partitions that are named of those with one cause.

@@ -12,6 +12,8 @@ use kvapi::admin::{
 };
 use kvapi::{Problem, ProblemCode};
 use kvcore::Level;
+use kvcore::decisions::bootstrap::FoundingOptions;
+use kvcore::report::Reports;
 use placement::{PartitionBits, ReplicationFactor};
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -19,10 +21,10 @@ use utoipa::IntoParams;
 use super::app::App;
 use super::extract::{Deadline, Json, NoParams, Params};
 use super::problem::{Refusal, not_initialised, of_init, of_transfer, refuse};
-use crate::describe::{self, partitions::partitions as describe_partitions};
-use crate::founding::{FoundingOptions, FoundingStart};
+use crate::describe;
+use crate::describe::partitions::partitions as describe_partitions;
+use crate::founding::FoundingStart;
 use crate::orders::not_upgraded;
-use crate::report::Reports;
 use crate::service::Service;
 use crate::view::View;
 

@@ -8,13 +8,14 @@ use http::Uri;
 use kvapi::problem::{Outcome, Retry};
 use kvapi::{ConditionError, KeyPathError, Problem, ProblemCode};
 use kvcore::cluster::ClusterRefusal;
+use kvcore::decisions::bootstrap::InitError;
 use placement::PlanRefusal;
 
 use super::body::BodyError;
+use crate::describe;
+use crate::describe::plans;
 use crate::describe::plans::{name_of, with_names};
-use crate::describe::{self, plans};
 use crate::draft::DraftRefusal;
-use crate::founding::InitError;
 use crate::orders::OrderError;
 use crate::router::RequestError;
 use crate::service::TransferError;

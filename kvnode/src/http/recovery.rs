@@ -7,13 +7,15 @@ use kvapi::recovery::{
     PastRecovery, RECOVERY_PATH, RecoveryAnswer, RecoveryPreview, RestartingRecoveryRequest,
     StuckPartition,
 };
+use kvcore::decisions::recovery::Findings;
 
 use super::app::App;
 use super::extract::{Deadline, Json, NoParams, Params};
 use super::problem::Refusal;
 use crate::describe::plans::name_of;
 use crate::describe::words::sorted;
-use crate::recovery::{self, Findings};
+use crate::recovery;
+use crate::view::View;
 
 /// Preview a recovery: list what has lost its majority, and the replicas that it can recover from.
 #[utoipa::path(
@@ -26,9 +28,9 @@ pub async fn preview(
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
 ) -> Result<Json<RecoveryPreview>, Refusal> {
-    let found =
+    let (view, found) =
         recovery::find(app.service(), deadline).await.map_err(|error| app.refused(error))?;
-    Ok(Json(describe(&found)))
+    Ok(Json(describe(&view, &found)))
 }
 
 /// Recover every Raft group that has lost its majority from its most recent surviving replica.
@@ -46,10 +48,10 @@ pub async fn recover(
 ) -> Result<Json<RecoveryAnswer>, Refusal> {
     let restart_empty = restart_empty.into_iter().collect();
     let done = recovery::recover(app.service(), &gone, &restart_empty, deadline).await;
-    let done = done.map_err(|error| app.refused(error))?;
+    let (view, done) = done.map_err(|error| app.refused(error))?;
     let recovered = done.partitions.values().flatten().count();
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
-    let name = |node| name_of(&done.view, node);
+    let name = |node| name_of(&view, node);
     Ok(Json(RecoveryAnswer {
         gone: sorted(done.gone.iter().map(|node| name(*node))),
         membership: done.group0.map(name),
@@ -58,8 +60,7 @@ pub async fn recover(
     }))
 }
 
-fn describe(found: &Findings) -> RecoveryPreview {
-    let view = &found.view;
+fn describe(view: &View, found: &Findings) -> RecoveryPreview {
     let name = |node| name_of(view, node);
     let partitions = found.partitions.iter().map(|(partition, survivor)| StuckPartition {
         partition: *partition,

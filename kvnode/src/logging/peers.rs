@@ -33,7 +33,9 @@ impl Reached {
         }
         self.told.retain(|node| {
             let is_over = !unreached.contains(node);
-            if let Some(name) = view.name_of(*node).filter(|_| is_over && !view.is_gone(*node)) {
+            if let Some(name) =
+                view.name_of(*node).filter(|_| is_over && !view.state.is_gone(*node))
+            {
                 lines.push(Line::info("node is reachable again").of_node(name.as_str()));
             }
             !is_over

@@ -5,12 +5,12 @@ use std::time::Instant;
 
 use futures_util::future::join_all;
 use kvcore::Level;
+use kvcore::report::NodeReport;
 use placement::{NodeId, PartitionId};
 
 use super::Node;
 use crate::clock;
 use crate::hot_keys::HottestKeys;
-use crate::report::NodeReport;
 use crate::router::RequestError;
 use crate::traffic::Lately;
 use crate::transport::{CallError, PeerAnswer, PeerRefusal, PeerRequest};

@@ -9,19 +9,20 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kvcore::decisions::bootstrap::{FoundingOptions, InitError};
 use kvcore::group::GroupSummary;
 use kvcore::partition::{Command, Condition, WriteOutcome};
 use kvcore::{Faults, GroupId, Level, LogIndex, Settings};
 use placement::{NodeName, PartitionBits, ReplicationFactor, TokenPolicy, Weight, Zone};
+use storage::StorageSettings;
 use tempfile::TempDir;
 
 use super::{Node, NodeConfig};
 use crate::clock;
-use crate::founding::{FoundingOptions, FoundingStart, InitError};
+use crate::founding::FoundingStart;
 use crate::registration::RegistrationState;
 use crate::router::{Consistency, RequestError, RequestOptions};
 use crate::transport::{PeerAnswer, PeerRequest};
-use storage::StorageSettings;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 

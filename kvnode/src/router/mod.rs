@@ -15,7 +15,6 @@ mod hints;
 mod joined;
 mod local;
 mod read_only;
-mod readiness;
 mod request;
 mod route;
 mod scan;
@@ -31,6 +30,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
+use kvcore::decisions::readiness::{self, LocalGroup};
 use kvcore::partition::{Command, Record, WriteOutcome};
 use kvcore::{GroupId, LogIndex};
 use placement::{Epoch, NodeId, NodeName, PartitionId, Placement};
@@ -42,7 +42,6 @@ use crate::rate_limits::RatesByPrefix;
 use crate::spent::Spent;
 use crate::transport::Peers;
 use crate::view::View;
-
 use counts::RouteCounts;
 use hints::LeaderHints;
 use joined::Joined;
@@ -241,6 +240,21 @@ impl Router {
         self.node.view().epoch()
     }
 
+    /// Whether a load balancer should send requests to this node.
+    ///
+    /// # Errors
+    /// The reasons why not.
+    pub fn ready(&self) -> Result<(), Vec<String>> {
+        let view = self.view().ok_or_else(|| vec!["the cluster is not initialised".to_owned()])?;
+        let groups = self.store.groups.load();
+        let local = |group| match groups.get(group).filter(|known| known.replica.is_some()) {
+            None => LocalGroup::Missing,
+            Some(known) if known.leader.is_none() => LocalGroup::Leaderless,
+            Some(_) => LocalGroup::Led,
+        };
+        readiness::check(&view.state, self.node.id(), &self.peers.failing_for(), local)
+    }
+
     /// Where a key lives; none before the node knows a cluster.
     #[must_use]
     pub fn locate(&self, key: &[u8]) -> Option<Located> {
@@ -313,12 +327,5 @@ impl Router {
             let epoch = view.map_or(Epoch::ZERO, View::epoch);
             Served { value, partition, served_by: name.clone(), epoch, staleness_ms, spent: None }
         })
-    }
-}
-
-fn describe(group: GroupId) -> String {
-    match group.partition() {
-        Some(partition) => format!("partition {partition}"),
-        None => "the membership service".to_owned(),
     }
 }

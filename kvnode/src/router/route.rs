@@ -184,7 +184,7 @@ impl Router {
             | PeerRefusal::BadFounding { .. }
             | PeerRefusal::Cluster(_)
             | PeerRefusal::NoSnapshot => {
-                let reason = format!("{}: {refusal}", super::describe(group));
+                let reason = format!("{}: {refusal}", group.describe());
                 Next::Give(RequestError::Storage { reason })
             }
         }

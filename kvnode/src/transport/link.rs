@@ -80,7 +80,7 @@ impl Link {
             .with(|view| Some(view?.node(node)?.registration.peer_address.clone()));
         let claimed = self.local.claimed_address(node).filter(|it| Some(it) != address.as_ref());
         if claimed.is_none()
-            && self.local.view().with(|view| view.is_some_and(|view| view.is_gone(node)))
+            && self.local.view().with(|view| view.is_some_and(|view| view.state.is_gone(node)))
         {
             self.troubles.note(node, None);
             return Err(self.back_off.next());

@@ -11,6 +11,7 @@ use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterSta
 use kvcore::identity::Fence;
 use kvcore::outline::Anchor;
 use kvcore::partition::{Command, WriteOutcome};
+use kvcore::report::NodeReport;
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Revision, SnapshotId};
 use placement::{Epoch, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,6 @@ use crate::events::{EventCursor, EventsFound, Kept};
 use crate::hot_keys::HottestKeys;
 use crate::listing::{KeyRange, Listed};
 use crate::rate_limits::RatesByPrefix;
-use crate::report::NodeReport;
 use crate::spent::Spent;
 use crate::traffic::{History, StepNumber};
 

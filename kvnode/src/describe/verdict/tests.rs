@@ -5,12 +5,12 @@ use kvapi::admin::ClusterStatus;
 use kvcore::cluster::{
     ClusterCommand, ClusterOutcome, Founder, Founding, Health, Registration, apply, found,
 };
+use kvcore::report::{AlarmReport, Reports};
 use kvcore::{ClusterId, Level, Revision};
 use placement::{NodeId, PartitionBits, ReplicationFactor, TokenPolicy, Weight};
 
 use crate::describe;
 use crate::http::tests::fake::reports;
-use crate::report::{AlarmReport, Reports};
 use crate::view::View;
 
 /// A cluster of n1 to n6 in zones z1, z2, z3, z1, z2, z3.

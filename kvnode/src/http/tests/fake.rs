@@ -11,7 +11,9 @@ use kvapi::admin::{NodeInfo, NodeStage};
 use kvapi::scan::ScanOrder;
 use kvcore::cluster::{self, ClusterCommand, ClusterOutcome, ClusterState};
 use kvcore::cluster::{Founder, Founding, found};
+use kvcore::decisions::bootstrap::{FoundingOptions, InitError};
 use kvcore::partition::{Command, PartitionState, Record, RecordMap, Restored, WriteOutcome};
+use kvcore::report::{NodeReport, Part, RaftReport, ReplicaReport};
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Version};
 use placement::{
     NodeId, NodeName, PartitionBits, PartitionId, ReplicationFactor, TokenPolicy, Weight, Zone,
@@ -20,10 +22,9 @@ use tokio::sync::{mpsc, watch};
 
 use crate::compaction::{CompactionCall, CompactionReport};
 use crate::contents::{Contents, ContentsWanted};
-use crate::founding::{Founded, FoundingOptions, FoundingStart, InitError};
+use crate::founding::{Founded, FoundingStart};
 use crate::hot_keys::{HotKeys, HottestKeys};
 use crate::listing::KeyRange;
-use crate::report::{NodeReport, Part, RaftReport, ReplicaReport};
 use crate::router::{Consistency, KeyPage, Located, RequestError, RequestOptions, Served};
 use crate::service::{Service, TransferError};
 use crate::traffic::Lately;

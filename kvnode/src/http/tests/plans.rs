@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, Health, Registration};
+use kvcore::report::{NodeReport, Part, RaftReport, ReplicaReport};
 use migration::{Advance, MoveId, Obstacle, Progress, Step, Transition};
 use placement::{NodeId, PartitionId, Weight, Zone};
 use serde_json::{Value, json};
@@ -11,7 +12,6 @@ use super::TestServer;
 use super::fake::{Fake, name, reports};
 use super::raw::RawAnswer;
 use crate::http::HttpLimits;
-use crate::report::{NodeReport, Part, RaftReport, ReplicaReport};
 use crate::service::Service;
 
 /// A cluster of n1, n2 and n3 in three zones, with n4 as a spare in n1's zone.

@@ -3,16 +3,17 @@
 use kvapi::problem::Outcome;
 use kvapi::{ConditionError, KeyPathError, ProblemCode};
 use kvcore::ClusterId;
+use kvcore::decisions::bootstrap::InitError;
 use placement::{Epoch, NodeId, PartitionId};
 
 use super::TestServer;
 use super::fake::{first_view, name};
-use crate::founding::InitError;
 use crate::http::body::BodyError;
 use crate::http::problem::{
     Refusal, of_body, of_condition, of_init, of_key, of_request, of_transfer,
 };
-use crate::router::{self, RequestError};
+use crate::router;
+use crate::router::RequestError;
 use crate::service::TransferError;
 
 fn check(refusal: &Refusal, status: u16, code: &str) {

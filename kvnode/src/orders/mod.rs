@@ -15,16 +15,17 @@ use kvcore::cluster::{
     ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, Health, PlanProposal,
     SettingsChange, returned, rollback_order,
 };
+use kvcore::decisions::maintenance::{self, StillNeeded};
 use migration::PlanId;
 use placement::{Change, Epoch, NodeId, NodeName, NodeSpec, RingPlan, Weight};
 use tokio::time::{sleep, timeout, timeout_at};
 
 use crate::clock;
 use crate::draft::{Draft, DraftRefusal, Prepared, prepare};
-use crate::report::{Part, Reports};
 use crate::router::RequestError;
 use crate::service::Service;
 use crate::view::View;
+use kvcore::report::{Part, Reports};
 
 pub use error::OrderError;
 
@@ -326,13 +327,10 @@ pub async fn set_maintenance(
     let node = known(&*newest_view(service).await?, name)?;
     if on {
         // Whoever was restarted before may be back without the others having heard of it.
-        shown(service, |state| state.held_up_by(node) == 0).await;
+        shown(service, |state| maintenance::check(state, node).is_ok()).await;
         let view = newest_view(service).await?;
-        let partitions = view.state.held_up_by(node);
-        if partitions > 0 {
-            let nodes = view.state.nodes.iter().filter(|(id, _)| **id != node);
-            let missing = nodes.filter(|(_, record)| record.health != Health::Up);
-            let missing = missing.map(|(_, record)| record.registration.name.to_string()).collect();
+        if let Err(StillNeeded { partitions, missing }) = maintenance::check(&view.state, node) {
+            let missing = missing.iter().map(ToString::to_string).collect();
             return Err(OrderError::Needed { name: name.clone(), partitions, missing });
         }
     }
@@ -427,5 +425,5 @@ fn known(view: &View, name: &NodeName) -> Result<NodeId, OrderError> {
 }
 
 fn spec(view: &View, node: NodeId) -> Result<NodeSpec, RequestError> {
-    view.spec(node).ok_or(RequestError::NotInitialised)
+    view.state.spec(node).ok_or(RequestError::NotInitialised)
 }

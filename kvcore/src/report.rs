@@ -7,13 +7,14 @@
 
 use std::collections::BTreeMap;
 
-use kvcore::cluster::Remnant;
-use kvcore::codec::Since;
-use kvcore::event::Alarm;
-use kvcore::group::{Difference, GroupSummary, Role};
-use kvcore::{Level, LogIndex, LogPosition, ReplicaId, Term};
 use placement::{Epoch, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
+
+use crate::cluster::Remnant;
+use crate::codec::Since;
+use crate::event::Alarm;
+use crate::group::{Difference, GroupSummary, Role};
+use crate::{Level, LogIndex, LogPosition, ReplicaId, Term};
 
 /// What a node says of itself, its disk and its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

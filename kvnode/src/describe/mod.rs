@@ -8,7 +8,6 @@ pub mod page;
 pub mod partitions;
 pub mod plans;
 pub mod preview;
-pub mod survey;
 mod verdict;
 pub mod words;
 
@@ -28,12 +27,12 @@ use placement::{
 };
 
 use self::nodes::Reporting;
-use self::survey::Survey;
 use self::words::count;
 use crate::founding::Founded;
-use crate::report::{NodeReport, Part, Reports};
 use crate::router::Located;
 use crate::view::View;
+use kvcore::decisions::survey::Survey;
+use kvcore::report::{NodeReport, Part, Reports};
 
 /// A node as the leader of something; none if the directory does not have it.
 #[must_use]
@@ -166,7 +165,8 @@ pub fn status(
 ) -> ClusterStatus {
     let state = &view.state;
     let nodes = nodes(view, reports, with_replicas);
-    let survey = Survey { view, reports, is_live: |node| reports.contains_key(&node) };
+    let survey =
+        Survey { state: &view.state, reports, is_live: |node| reports.contains_key(&node) };
     let (partitions, cluster_group) = (survey.partitions(), survey.cluster_group());
     let mut availability = verdict::availability(view, &nodes, &partitions, &cluster_group);
     if partitions.without_leader > partitions.electing {

@@ -22,15 +22,15 @@ use thiserror::Error;
 
 use crate::compaction::{CompactionCall, CompactionReport};
 use crate::contents::{Contents, ContentsWanted};
-use crate::founding::{Founded, FoundingOptions, InitError};
+use crate::founding::Founded;
 use crate::hot_keys::HottestKeys;
 use crate::listing::KeyRange;
-use crate::report::NodeReport;
 use crate::router::{Consistency, KeyPage, Located, RequestError, RequestOptions, Served};
-use crate::seeds::SeedInCluster;
 use crate::traffic::Lately;
 use crate::view::{View, ViewHandle};
 use crate::watch::{Interest, Position, WatchError, Watching};
+use kvcore::decisions::bootstrap::{FoundingOptions, InitError, SeedInCluster};
+use kvcore::report::NodeReport;
 
 pub use node::NodeService;
 

@@ -1,12 +1,12 @@
-//! Which replicas live, and hence what can be served: the view held against what nodes report.
+//! Which replicas live, and hence what can be served: the cluster state held against what nodes report.
 
 use std::collections::BTreeMap;
 
-use kvcore::GroupId;
 use placement::{Availability, Group, NodeId, PartitionId, Voter, VoterState, Zone};
 
+use crate::cluster::ClusterState;
+use crate::ids::GroupId;
 use crate::report::{Part, RaftReport, Reports};
-use crate::view::View;
 
 /// A voter is behind when it lacks more log entries than this, or any that its leader does not have any more.
 /// Reports are not of one moment, and what is written in between is no lag: the bound is chosen to be well above
@@ -16,7 +16,7 @@ const BEHIND_ENTRIES: u64 = 10_000;
 /// The cluster as one node sees it.
 pub struct Survey<'a, F> {
     /// The cluster state.
-    pub view: &'a View,
+    pub state: &'a ClusterState,
     /// What nodes say of their replicas: those of all, or of the asking node alone.
     pub reports: &'a Reports,
     /// Whether a node lives.
@@ -29,14 +29,14 @@ type Reported<'a> = (NodeId, &'a RaftReport);
 impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
     /// What of the partitions can be served.
     pub fn partitions(&self) -> Availability {
-        let copies = self.view.ring.snapshot().replication_factor().as_usize();
+        let copies = self.state.ring.replication_factor().as_usize();
         let groups = self.partition_groups().into_iter().map(|(_, group)| group);
         Availability::of(groups, copies, |node| self.zone_of(node))
     }
 
     /// Whether the group that replicates the cluster state can decide.
     pub fn cluster_group(&self) -> Availability {
-        let copies = self.view.state.group0.len();
+        let copies = self.state.group0.len();
         Availability::of([self.group0()], copies, |node| self.zone_of(node))
     }
 
@@ -78,7 +78,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
 
     fn partition_groups(&self) -> Vec<(PartitionId, Group)> {
         let reported = self.replicas();
-        let groups = self.view.ring.partition_bits().partitions().map(|partition| {
+        let groups = self.state.ring.partition_bits().partitions().map(|partition| {
             let replicas = reported.get(&partition).map_or(&[][..], Vec::as_slice);
             (partition, self.group(GroupId::of_partition(partition), replicas))
         });
@@ -97,7 +97,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
     }
 
     fn zone_of(&self, node: NodeId) -> Option<&Zone> {
-        self.view.node(node).map(|record| &record.registration.zone)
+        self.state.nodes.get(&node).map(|record| &record.registration.zone)
     }
 
     /// A group by the newest configuration that is reported, else by the cluster state.
@@ -129,7 +129,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         let with_voters = followed().filter(|(_, raft)| !raft.voters.is_empty());
         let Some((_, newest)) = with_voters.max_by_key(|(_, raft)| (raft.applied, raft.term))
         else {
-            let state = &self.view.state;
+            let state = self.state;
             let known =
                 group.partition().map_or_else(|| state.group0.clone(), |it| state.voters(it));
             let nodes: Vec<NodeId> = known.iter().map(|member| member.node).collect();

@@ -1,0 +1,94 @@
+//! Runs the decisions that a node makes outside its core, on the facts that a node would gather.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kvcore::GroupId;
+use kvcore::cluster::{ClusterCommand, ClusterState, PlanProposal};
+use kvcore::decisions::eviction::Eviction;
+use kvcore::decisions::readiness::{self, LocalGroup};
+use kvcore::decisions::recovery::{Findings, findings};
+use kvcore::report::{NodeReport, RaftReport, ReplicaReport};
+use migration::PlanKind;
+
+use super::profile::MILLIS;
+use super::world::World;
+
+impl World {
+    /// Advances a node's eviction timers and, on group 0's leader, acts on them. Scripted runs evict nobody.
+    pub(super) fn look_for_evictions(&mut self, number: usize) {
+        let Some(view) = self.view_of(number) else { return };
+        let leads = self.leader(GroupId::CLUSTER) == Some(number);
+        let node = &mut self.nodes[number];
+        let now = node.clock.local(self.now);
+        let Some(timers) = node.process.as_mut().map(|it| &mut it.eviction) else { return };
+        timers.observe(&view, Duration::ZERO, now);
+        if !leads || self.setup.profile.order_every.is_empty() || self.clearing {
+            return;
+        }
+        let (outdated, eviction) = (timers.outdated_voters(&view, now), timers.decide(&view, now));
+        if let Some(without) = outdated {
+            self.order(number, ClusterCommand::ChooseGroup0 { without });
+        }
+        if let Eviction::Due(changes) = eviction
+            && let Ok(plan) = placement::plan(&view.ring, &changes, &view.settings.rules())
+        {
+            self.counters.repairs_by_itself += 1;
+            let repair = PlanProposal {
+                kind: PlanKind::Repair,
+                ..PlanProposal::of(&plan, self.now / MILLIS)
+            };
+            self.order(number, ClusterCommand::Apply(Box::new(repair)));
+        }
+    }
+
+    /// What a recovery finds if only these nodes respond.
+    pub(super) fn findings(&self, view: &ClusterState, responding: &[usize]) -> Findings {
+        let reports =
+            responding.iter().filter_map(|it| Some((self.nodes[*it].id, self.report_of(*it)?)));
+        findings(view, &reports.filter(|(node, _)| !view.is_barred(*node)).collect())
+    }
+
+    fn report_of(&self, number: usize) -> Option<NodeReport> {
+        let core = &self.nodes[number].process.as_ref()?.core;
+        let view = core.view()?;
+        let mut report = NodeReport {
+            disk_ok: true,
+            epoch: view.epoch(),
+            revision: view.revision.get(),
+            ..NodeReport::default()
+        };
+        for summary in core.summaries() {
+            let raft = RaftReport::of(&summary, view.level);
+            match summary.group.partition() {
+                Some(partition) => report.replicas.push(ReplicaReport {
+                    partition,
+                    raft,
+                    keys: 0,
+                    bytes: 0,
+                    millireads: 0,
+                    milliwrites: 0,
+                }),
+                None => report.cluster_group = Some(raft),
+            }
+        }
+        Some(report)
+    }
+
+    /// Whether every member of the ring would report that it is ready, once the network is whole.
+    pub(super) fn are_members_ready(&self) -> bool {
+        let Some(state) = self.oracle.cluster() else { return false };
+        let is_member =
+            |number: &usize| state.ring.topology().get(self.nodes[*number].id).is_some();
+        (0..self.nodes.len()).filter(is_member).all(|number| {
+            let local = |group| match self.summary(number, group) {
+                None => LocalGroup::Missing,
+                Some(summary) if summary.leader.is_none() => LocalGroup::Leaderless,
+                Some(_) => LocalGroup::Led,
+            };
+            let here = self.nodes[number].id;
+            self.view_of(number)
+                .is_some_and(|view| readiness::check(&view, here, &BTreeMap::new(), local).is_ok())
+        })
+    }
+}

@@ -1,0 +1,150 @@
+//! Which node the cluster evicts automatically, when, and what keeps it from that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use migration::Plan;
+use placement::{Change, NodeId, Zone};
+use thiserror::Error;
+
+use crate::cluster::{ClusterState, group0_without};
+use crate::level::Level;
+use crate::time::Time;
+
+/// A node that has not heard of group 0 for so long, which no election takes, cannot know who was back meanwhile.
+const VIEW_AGE_MAX: Duration = Duration::from_secs(30);
+/// Pause after an attempt: another one takes a survey of the whole cluster.
+const RETRY_PAUSE: Duration = Duration::from_secs(10);
+
+/// For how long nodes have been down. Every node keeps these, so that whoever leads group 0 next continues to count.
+#[derive(Debug, Default)]
+pub struct EvictionTimers {
+    down_since: BTreeMap<NodeId, Time>,
+    /// The same without the time in maintenance.
+    missed_since: BTreeMap<NodeId, Time>,
+    not_before: Time,
+}
+
+/// What group 0's leader should do about nodes that are down.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Eviction {
+    /// Nothing.
+    None,
+    /// Nothing yet: the last attempt was a moment ago.
+    RetryLater,
+    /// These nodes are overdue, but stay.
+    Blocked(BTreeSet<NodeId>, RepairObstacle),
+    /// Apply a repair plan with these changes.
+    Due(Vec<Change>),
+}
+
+impl EvictionTimers {
+    /// Records who is down by a state of this age. Call it about once a second.
+    pub fn observe(&mut self, state: &ClusterState, age: Duration, now: Time) {
+        let is_down = |node: &NodeId| age < VIEW_AGE_MAX && state.is_down(*node);
+        let is_missed = |node: &NodeId| is_down(node) && !state.maintenance.contains(node);
+        note(&mut self.down_since, state, now, is_down);
+        note(&mut self.missed_since, state, now, is_missed);
+    }
+
+    /// Decides whom to evict. A new node that has registered under the old one's name takes its place; otherwise all
+    /// others do.
+    pub fn decide(&mut self, state: &ClusterState, now: Time) -> Eviction {
+        let change = |old| match state.successor(old).and_then(|new| state.spec(new)) {
+            Some(new) => Change::ReplaceLost { old, new },
+            None => Change::Remove(old),
+        };
+        match overdue(state, &durations(&self.missed_since, now)) {
+            None => Eviction::None,
+            Some((nodes, Err(obstacle))) => Eviction::Blocked(nodes, obstacle),
+            Some((_, Ok(()))) if now < self.not_before => Eviction::RetryLater,
+            Some((nodes, Ok(()))) => {
+                self.not_before = now + RETRY_PAUSE;
+                Eviction::Due(nodes.into_iter().map(change).collect())
+            }
+        }
+    }
+
+    /// The nodes without which group 0's voters are to be chosen again, if they are.
+    #[must_use]
+    pub fn outdated_voters(&self, state: &ClusterState, now: Time) -> Option<BTreeSet<NodeId>> {
+        outdated_group0(state, &durations(&self.down_since, now))
+    }
+}
+
+fn note(
+    since: &mut BTreeMap<NodeId, Time>,
+    state: &ClusterState,
+    now: Time,
+    is_down: impl Fn(&NodeId) -> bool,
+) {
+    since.retain(|node, _| is_down(node));
+    for node in state.nodes.keys().filter(|node| is_down(node)) {
+        since.entry(*node).or_insert(now);
+    }
+}
+
+fn durations(since: &BTreeMap<NodeId, Time>, now: Time) -> BTreeMap<NodeId, Duration> {
+    since.iter().map(|(node, since)| (*node, now.since(*since))).collect()
+}
+
+/// Why a node that has been down for long is not given up.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum RepairObstacle {
+    /// Whatever stopped a zone ends for all of its nodes, and the others could hardly take its data.
+    #[error("all nodes of zone {0} are down, and a zone outage is not repaired automatically")]
+    ZoneDown(Zone),
+}
+
+/// The members that are to be given up now, if there are any, with what stands against it.
+///
+/// `down_for` tells for how long nodes have been down. One is given up at a time, the longest absent first; those that
+/// a recovery has barred go at once and together. Whoever is in maintenance is expected back.
+#[must_use]
+pub fn overdue(
+    state: &ClusterState,
+    down_for: &BTreeMap<NodeId, Duration>,
+) -> Option<(BTreeSet<NodeId>, Result<(), RepairObstacle>)> {
+    let barred = state.barred_members();
+    if !barred.is_empty() {
+        let leave = |plan: &Plan| barred.iter().all(|node| plan.lost().any(|lost| lost == *node));
+        let is_under_way = state.plans.iter().any(|plan| plan.is_moving() && leave(plan));
+        return (!is_under_way).then_some((barred, Ok(())));
+    }
+    let after = state.settings.repair_after().filter(|_| state.level >= Level::SECOND)?;
+    if state.repair_under_way().is_some() {
+        return None;
+    }
+    let is_overdue = |node: &NodeId| {
+        state.is_down(*node)
+            && !state.maintenance.contains(node)
+            && down_for.get(node).is_some_and(|it| *it >= after)
+    };
+    let members = state.ring.nodes().iter().map(|node| node.id).filter(is_overdue);
+    let node = members.max_by_key(|node| (down_for[node], *node))?;
+    Some((BTreeSet::from([node]), obstacle(state, node).map_or(Ok(()), Err)))
+}
+
+fn obstacle(state: &ClusterState, node: NodeId) -> Option<RepairObstacle> {
+    let zone = &state.ring.topology().get(node)?.zone;
+    let in_zone: Vec<_> = state.ring.nodes().iter().filter(|other| other.zone == *zone).collect();
+    // Where a zone has one node, the rules for plans say whether the others can do without it.
+    let is_down = in_zone.len() > 1 && in_zone.iter().all(|other| state.is_down(other.id));
+    is_down.then(|| RepairObstacle::ZoneDown(zone.clone()))
+}
+
+/// The nodes without which the voters of group 0 are to be chosen anew, if they are: some have been down for long, or
+/// others are spread better over zones.
+pub(crate) fn outdated_group0(
+    state: &ClusterState,
+    down_for: &BTreeMap<NodeId, Duration>,
+) -> Option<BTreeSet<NodeId>> {
+    let after = state.settings.repair_after().filter(|_| state.level >= Level::SECOND)?;
+    let gone = down_for.iter().filter(|(node, it)| **it >= after && state.is_down(**node));
+    let barred = state.group0.iter().map(|it| it.node).filter(|node| state.is_barred(*node));
+    let gone: BTreeSet<NodeId> = gone.map(|(node, _)| *node).chain(barred).collect();
+    let chosen = group0_without(state, &gone);
+    let votes = |node: &NodeId| state.group0.iter().any(|member| member.node == *node);
+    let is_as_chosen = chosen.len() == state.group0.len() && chosen.iter().all(votes);
+    (!is_as_chosen && state.group0_former.is_empty()).then_some(gone)
+}

@@ -1,0 +1,68 @@
+//! Whether a load balancer should send requests to a node.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use placement::NodeId;
+
+use crate::cluster::ClusterState;
+use crate::ids::GroupId;
+
+/// More reasons than this help nobody.
+const REASONS_MAX: usize = 8;
+/// A peer is out of reach once dialling it has failed for this long: nodes that start together miss each other at first.
+const OUT_OF_REACH_AFTER: Duration = Duration::from_secs(3);
+
+/// What a node has of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LocalGroup {
+    /// No replica.
+    Missing,
+    /// A replica that knows no leader.
+    Leaderless,
+    /// A replica that knows its leader.
+    Led,
+}
+
+/// Checks that a node reaches another member if there is one, and that every local group with a majority in reach knows
+/// a leader. No other node could serve the rest, so they take none out of a load balancer.
+///
+/// `failing` says for how long dialling has failed, for each peer that the node has dialled.
+///
+/// # Errors
+/// The reasons why the node is not ready.
+pub fn check(
+    state: &ClusterState,
+    here: NodeId,
+    failing: &BTreeMap<NodeId, Duration>,
+    local: impl Fn(GroupId) -> LocalGroup,
+) -> Result<(), Vec<String>> {
+    let fails = |node: NodeId| failing.get(&node).map(|time| *time >= OUT_OF_REACH_AFTER);
+    let dialled: Vec<bool> = state.ring.nodes().iter().filter_map(|it| fails(it.id)).collect();
+    if !dialled.is_empty() && !dialled.contains(&false) {
+        return Err(vec!["no other member can be reached".to_owned()]);
+    }
+    let is_in_reach = |node| node == here || fails(node) != Some(true) && !state.is_down(node);
+    let has_majority = |group: GroupId| {
+        let members = state.members(group);
+        2 * members.iter().filter(|member| is_in_reach(member.node)).count() > members.len()
+    };
+    if !state.groups().any(has_majority) {
+        return Err(vec!["no partition has a reachable majority".to_owned()]);
+    }
+    let should_serve = |group: &GroupId| {
+        state.members(*group).iter().any(|member| member.node == here) && has_majority(*group)
+    };
+    let mut missing = state.groups().filter(should_serve).filter_map(|group| match local(group) {
+        LocalGroup::Missing => {
+            Some(format!("{} has no replica on this node yet", group.describe()))
+        }
+        LocalGroup::Leaderless => Some(format!("{} has no known leader", group.describe())),
+        LocalGroup::Led => None,
+    });
+    let mut reasons: Vec<String> = missing.by_ref().take(REASONS_MAX).collect();
+    if let more @ 1.. = missing.count() {
+        reasons.push(format!("{more} more groups"));
+    }
+    if reasons.is_empty() { Ok(()) } else { Err(reasons) }
+}

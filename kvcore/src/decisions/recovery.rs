@@ -1,0 +1,121 @@
+//! What has lost its majority, and which replica it continues from.
+//!
+//! Replicas are ranked in [`Remnant::rank`](crate::cluster::Remnant::rank).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use placement::{NodeId, PartitionId};
+
+use super::survey::Survey;
+use crate::cluster::{self, ClusterState, Continuation};
+use crate::ids::{LogPosition, ReplicaId, Revision};
+use crate::report::{RaftReport, Reports};
+
+/// What has lost its majority, and what it can go on from.
+#[derive(Debug)]
+pub struct Findings {
+    /// The nodes that held the majorities and do not answer.
+    pub gone: BTreeSet<NodeId>,
+    /// The node that group 0 can go on from, if it has lost its majority.
+    pub group0: Option<NodeId>,
+    /// The newest copy of each partition without a majority; none if there is no copy.
+    pub partitions: BTreeMap<PartitionId, Option<Survivor>>,
+    /// Replicas of those partitions that cannot vote, although their nodes answer.
+    pub voteless: BTreeSet<ReplicaId>,
+}
+
+/// A replica that is left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Survivor {
+    /// Where it is.
+    pub node: NodeId,
+    /// The replica.
+    pub replica: ReplicaId,
+    /// The last entry of its log.
+    pub last: LogPosition,
+}
+
+impl Findings {
+    /// What each partition can continue from.
+    pub fn continuations(&self) -> impl Iterator<Item = (PartitionId, Continuation)> {
+        self.partitions.iter().map(|(partition, survivor)| {
+            let replica = survivor.map(|it| Continuation::Replica(it.replica, it.last));
+            (*partition, replica.unwrap_or(Continuation::Empty))
+        })
+    }
+}
+
+/// Finds what has no majority among the nodes that report.
+#[must_use]
+pub fn findings(state: &ClusterState, reports: &Reports) -> Findings {
+    let is_live = |node| reports.contains_key(&node);
+    let stuck = Survey { state, reports, is_live }.without_majority();
+    let mut gone = BTreeSet::new();
+    let mut group0 = None;
+    let mut partitions = BTreeMap::new();
+    for (group, down) in stuck {
+        if group.partition().is_some_and(|partition| is_recovered(state, reports, partition)) {
+            continue;
+        }
+        gone.extend(down);
+        match group.partition() {
+            Some(partition) => {
+                partitions.insert(partition, newest_replica(state, reports, partition));
+            }
+            None => group0 = newest_state(reports),
+        }
+    }
+    let replicas = reports.values().flat_map(|report| &report.replicas);
+    let remnants =
+        replicas.filter(|it| partitions.contains_key(&it.partition)).map(|it| it.raft.remnant());
+    let voteless = remnants.filter(|it| !it.can_vote()).map(|it| it.replica).collect();
+    Findings { gone, group0, partitions, voteless }
+}
+
+/// Who has a connection to a node that does not answer here.
+#[must_use]
+pub fn witness(state: &ClusterState, reports: &Reports, node: NodeId) -> Option<NodeId> {
+    // Nobody dials a node that is given up or whose address is another's now, so nobody misses it.
+    if state.is_barred(node) || state.is_gone(node) {
+        return None;
+    }
+    let mut informed = reports.iter().filter(|(_, report)| report.epoch >= state.epoch());
+    informed.find(|(_, report)| !report.unreachable.contains_key(&node)).map(|(other, _)| *other)
+}
+
+/// Whether a partition was recovered already: the copy that is left goes on as soon as its node hears of it.
+fn is_recovered(state: &ClusterState, reports: &Reports, partition: PartitionId) -> bool {
+    let Some((survivor, _)) = state.survivor(partition) else { return false };
+    let Some(report) = reports.get(&survivor.member.node) else { return false };
+    let there = report
+        .replicas
+        .iter()
+        .find(|it| it.partition == partition)
+        .map(|it| ReplicaId(it.raft.replica));
+    match survivor.was {
+        cluster::Survivor::NOTHING => {
+            state.copies(partition).contains(&survivor.member)
+                && there < Some(survivor.member.replica)
+        }
+        was => there == Some(was),
+    }
+}
+
+fn newest_replica(
+    state: &ClusterState,
+    reports: &Reports,
+    partition: PartitionId,
+) -> Option<Survivor> {
+    let replicas = reports.iter().flat_map(|(node, report)| {
+        let here = report.replicas.iter().filter(|replica| replica.partition == partition);
+        here.map(|replica| (*node, replica.raft.remnant()))
+    });
+    let (node, remnant) = state.newest_replica(partition, replicas)?;
+    Some(Survivor { node, replica: remnant.replica, last: remnant.last })
+}
+
+fn newest_state(reports: &Reports) -> Option<NodeId> {
+    cluster::newest_state(reports.iter().map(|(node, report)| {
+        (*node, Revision(report.revision), report.cluster_group.as_ref().map(RaftReport::remnant))
+    }))
+}

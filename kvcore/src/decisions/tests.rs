@@ -1,0 +1,186 @@
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use placement::{Change, Epoch, NodeId, PartitionId};
+
+use super::bootstrap::{self, Candidate, InitError, Membership, SeedInCluster};
+use super::eviction::{Eviction, EvictionTimers};
+use super::readiness::{self, LocalGroup};
+use super::{maintenance, recovery};
+use crate::cluster::tests::{founded, registration};
+use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterState, Health, apply};
+use crate::ids::{ClusterId, GroupId, Revision};
+use crate::level::Level;
+use crate::report::{NodeReport, RaftReport, ReplicaReport, Reports};
+use crate::time::Time;
+
+fn node(number: u128) -> NodeId {
+    NodeId::from_u128(number)
+}
+
+fn three_nodes() -> ClusterState {
+    founded(&["a", "b", "c"])
+}
+
+fn set_health(state: &mut ClusterState, number: u128, health: Health) {
+    state.nodes.get_mut(&node(number)).unwrap().health = health;
+}
+
+/// What these nodes report when they reach no other.
+fn reports(state: &ClusterState, live: &[u128]) -> Reports {
+    let report = |here: NodeId| {
+        let raft = |group: GroupId| {
+            let members = state.members(group);
+            let replica = members.iter().find(|it| it.node == here)?.replica.get();
+            let voters = members.iter().map(|it| it.node).collect();
+            Some(RaftReport { voters, replica, applied: 1, ..RaftReport::default() })
+        };
+        let replicas = state.ring.partition_bits().partitions().filter_map(|partition| {
+            let raft = raft(GroupId::of_partition(partition))?;
+            Some(ReplicaReport {
+                partition,
+                raft,
+                keys: 0,
+                bytes: 0,
+                millireads: 0,
+                milliwrites: 0,
+            })
+        });
+        let (replicas, cluster_group) = (replicas.collect(), raft(GroupId::CLUSTER));
+        NodeReport { replicas, cluster_group, epoch: state.epoch(), ..NodeReport::default() }
+    };
+    live.iter().map(|it| (node(*it), report(node(*it)))).collect()
+}
+
+/// Observes n2 at these minutes, each with its health and the age of the view in seconds, and decides after the last.
+fn eviction(looks: &[(u64, Health, u64)]) -> Eviction {
+    let (mut state, mut timers, mut now) = (three_nodes(), EvictionTimers::default(), Time::ZERO);
+    for &(minute, health, age) in looks {
+        now = Time::ZERO + Duration::from_secs(60 * minute);
+        set_health(&mut state, 2, health);
+        timers.observe(&state, Duration::from_secs(age), now);
+    }
+    let decided = timers.decide(&state, now);
+    if decided != Eviction::None {
+        assert_eq!(timers.decide(&state, now), Eviction::RetryLater);
+    }
+    decided
+}
+
+#[test]
+fn a_node_that_was_back_is_down_since_it_failed_again() {
+    let due = Eviction::Due(vec![Change::Remove(node(2))]);
+    let mut looks =
+        vec![(0, Health::Down, 0), (1, Health::Up, 0), (2, Health::Down, 0), (11, Health::Down, 0)];
+    assert_eq!(eviction(&looks), Eviction::None);
+    looks.push((12, Health::Down, 0));
+    assert_eq!(eviction(&looks), due);
+}
+
+#[test]
+fn a_node_that_was_cut_off_counts_again_from_the_start() {
+    let looks = |age| [(0, Health::Down, 0), (5, Health::Down, age), (10, Health::Down, 0)];
+    assert_ne!(eviction(&looks(29)), Eviction::None);
+    assert_eq!(eviction(&looks(30)), Eviction::None);
+}
+
+#[test]
+fn what_was_recovered_is_not_lost_before_its_node_has_heard_of_it() {
+    let mut state = three_nodes();
+    let reports = reports(&state, &[1]);
+    let found = recovery::findings(&state, &reports);
+    let survivors: Vec<_> =
+        found.partitions.iter().map(|(it, left)| (*it, left.unwrap().replica)).collect();
+    assert_eq!(survivors.len(), 16);
+    let down = found.gone.iter().map(|node| (*node, Health::Down)).collect();
+    let recover = ClusterCommand::Recover { gone: found.gone, survivors, at_ms: 0 };
+    for (revision, command) in (2..).zip([ClusterCommand::SetHealth(down), recover]) {
+        assert_eq!(apply(&mut state, Revision(revision), command), ClusterOutcome::Done);
+    }
+    assert_eq!(recovery::findings(&state, &reports).partitions, BTreeMap::new());
+}
+
+#[test]
+fn a_node_at_the_address_of_a_dead_one_has_witnesses_and_the_dead_one_has_none() {
+    let mut state = three_nodes();
+    let address = state.nodes[&node(3)].registration.peer_address.clone();
+    let record = state.nodes.get_mut(&node(2)).unwrap();
+    (record.health, record.registration.peer_address) = (Health::Down, address);
+    let reports = reports(&state, &[1]);
+    assert_eq!(recovery::witness(&state, &reports, node(3)), Some(node(1)));
+    assert_eq!(recovery::witness(&state, &reports, node(2)), None);
+}
+
+#[test]
+fn a_log_of_a_later_term_is_newer_than_a_longer_one() {
+    let state = three_nodes();
+    let mut reports = reports(&state, &[1, 2, 3]);
+    for (report, (term, last)) in reports.values_mut().zip([(3, 11), (3, 10), (2, 99)]) {
+        let raft = &mut report.replicas[0].raft;
+        (raft.last, raft.last_term) = (last, term);
+        // They are a minority of a larger group.
+        raft.voters.extend([4, 5, 6].map(node));
+    }
+    let found = recovery::findings(&state, &reports);
+    assert_eq!(found.partitions[&PartitionId::new(0)].unwrap().node, node(1));
+}
+
+#[test]
+fn maintenance_waits_until_the_other_replicas_are_up() {
+    let mut state = three_nodes();
+    assert_eq!(maintenance::check(&state, node(1)), Ok(()));
+    set_health(&mut state, 2, Health::Suspect);
+    let needed = maintenance::check(&state, node(1)).unwrap_err();
+    assert_eq!((needed.partitions, needed.missing), (16, vec![registration(2, "b").name]));
+    assert_eq!(maintenance::check(&state, node(2)), Ok(()));
+}
+
+#[test]
+fn a_node_is_ready_if_it_reaches_a_majority_and_its_groups_have_leaders() {
+    let state = three_nodes();
+    let first_reason = |seconds: [u64; 2], local| {
+        let failing = [2, 3].map(node).into_iter().zip(seconds.map(Duration::from_secs)).collect();
+        readiness::check(&state, node(1), &failing, |_| local).err().map(|it| it[0].clone())
+    };
+    assert_eq!(first_reason([0, 9], LocalGroup::Led), None);
+    assert_eq!(first_reason([2, 2], LocalGroup::Led), None);
+    assert_eq!(first_reason([3, 3], LocalGroup::Led).unwrap(), "no other member can be reached");
+    let leaderless = first_reason([0, 9], LocalGroup::Leaderless);
+    assert_eq!(leaderless.unwrap(), "the membership service has no known leader");
+}
+
+#[test]
+fn a_bootstrap_is_resumed_only_with_its_own_nodes_and_in_its_first_epoch() {
+    let state = three_nodes();
+    let candidate = |number, member: Option<(u128, u64)>| Candidate {
+        address: format!("a{number}"),
+        registration: registration(number, "a"),
+        level: Level::NEWEST,
+        member: member.map(|(cluster, epoch)| Membership {
+            cluster: ClusterId(cluster),
+            epoch: Epoch::new(epoch),
+            first_state: Some(ClusterState { cluster: ClusterId(cluster), ..state.clone() }),
+        }),
+    };
+    let resume = |first, (number, second)| {
+        bootstrap::resume(&mut [candidate(number, second), candidate(1, first)])
+    };
+    assert_eq!(resume(None, (2, None)).unwrap(), None);
+    assert_eq!(resume(Some((77, 1)), (2, None)).unwrap().as_ref(), Some(&state));
+    assert!(matches!(resume(None, (1, None)), Err(InitError::SameNode { .. })));
+    assert!(matches!(resume(Some((77, 1)), (4, None)), Err(InitError::NotAFounder { .. })));
+    assert!(matches!(resume(Some((77, 2)), (2, None)), Err(InitError::TooLate { .. })));
+    let mixed = resume(Some((77, 1)), (2, Some((78, 1))));
+    assert!(matches!(mixed, Err(InitError::OtherCluster { ours: ClusterId(77), .. })));
+}
+
+#[test]
+fn a_node_accepts_only_a_first_state_that_names_it_and_displaces_no_cluster() {
+    let state = three_nodes();
+    let seed = |cluster| SeedInCluster { address: "s".to_owned(), cluster: ClusterId(cluster) };
+    assert_eq!(bootstrap::check_offer(node(1), &state, Some(&seed(77))), Ok(()));
+    bootstrap::check_offer(node(1), &state, Some(&seed(78))).unwrap_err();
+    bootstrap::check_offer(node(4), &state, None).unwrap_err();
+    let later = ClusterState { revision: Revision(2), ..state };
+    bootstrap::check_offer(node(1), &later, None).unwrap_err();
+}
