@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use kvctl::bench::plan::Kind;
-use kvctl::bench::run::{Intensity, Schedule};
+use loadgen::{Intensity, Kind, Schedule};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 

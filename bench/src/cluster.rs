@@ -11,10 +11,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail};
 use kvapi::{ClientOptions, Endpoint};
-use kvctl::bench::ringkv::{RingkvClient, Route, Target};
-use kvctl::bench::routing::Routing;
-use kvctl::bench::run::{self, Intensity, Schedule};
-use kvctl::bench::tally::Report;
+use loadgen::{Intensity, Report, RingkvClient, Route, Routing, Schedule, Target};
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -258,7 +255,7 @@ impl Cluster {
                     SentTo::AnyNode => Route::Any(self.addresses.clone().into()),
                 };
                 let target = Arc::new(Target { route, ..Target::clone(target) });
-                run::run(plan, schedule, intensity, |number| {
+                loadgen::run(plan, schedule, intensity, |number| {
                     RingkvClient::new(Arc::clone(&target), Arc::clone(plan), number)
                 })
             }
@@ -270,15 +267,15 @@ impl Cluster {
                 let targets =
                     addresses.iter().map(|it| etcd::Target::new(it, TIMEOUT).map(Arc::new));
                 let targets = targets.collect::<Result<Vec<_>, _>>()?;
-                run::run(plan, schedule, intensity, |number| {
+                loadgen::run(plan, schedule, intensity, |number| {
                     EtcdClient::new(Arc::clone(&targets[number % targets.len()]), Arc::clone(plan))
                 })
             }
-            Access::Redis(target) => run::run(plan, schedule, intensity, |_| {
+            Access::Redis(target) => loadgen::run(plan, schedule, intensity, |_| {
                 RedisClient::new(Arc::clone(target), Arc::clone(plan))
             }),
         };
-        report.map_err(|failure| anyhow!("{}: {}", self.system.name(), failure.message))
+        report.map_err(|error| anyhow!("{}: {error}", self.system.name()))
     }
 
     /// Reads all of the cluster's files, so that they are in the page cache.
@@ -421,7 +418,7 @@ fn reach_ringkv(addresses: &[String]) -> Result<Access> {
     let endpoints = addresses.iter().map(|address| address.parse::<Endpoint>());
     let endpoints = endpoints.collect::<Result<Vec<_>, _>>()?;
     let client = kvapi::Client::new(&endpoints, ClientOptions::default());
-    let routing = Routing::by_ring(client).map_err(|failure| anyhow!("{}", failure.message))?;
+    let routing = Routing::by_ring(client, |note| eprintln!("{note}"))?;
     let route = routing.route.clone();
     let target = Target { route, timeout: TIMEOUT, security: None, read_query: "" };
     Ok(Access::Ringkv(Arc::new(target), routing))

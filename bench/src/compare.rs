@@ -4,8 +4,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use kvctl::bench::plan::Distribution;
-use kvctl::bench::run::Schedule;
+use loadgen::{Distribution, Schedule};
 use rustix::process::{Pid, Signal};
 
 use crate::cluster::{Cluster, System};

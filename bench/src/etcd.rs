@@ -9,10 +9,7 @@ use http::{HeaderMap, HeaderValue, Request, Uri, header};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use kvctl::bench::link::Watchdog;
-use kvctl::bench::plan::{Kind, Operation, Plan};
-use kvctl::bench::tally::End;
-use kvctl::bench::worker::Client;
+use loadgen::{Client, End, Kind, Operation, Plan, Watchdog};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
@@ -92,7 +89,7 @@ struct Answer {
 impl Answer {
     fn end(&self, kind: Kind) -> End {
         match (self.is_ok, kind) {
-            (false, _) => End::Refused,
+            (false, _) => End::Rejected,
             (true, Kind::Get) if self.bytes <= self.bytes_of_header => End::Miss,
             (true, _) => End::Done,
         }
@@ -123,7 +120,7 @@ async fn call(
         Some(sender) => sender,
         None => connect(address).await.map_err(|_| End::Connect)?,
     };
-    let mut request = Request::post(uri).body(Full::new(body)).map_err(|_| End::Refused)?;
+    let mut request = Request::post(uri).body(Full::new(body)).map_err(|_| End::Rejected)?;
     let headers = request.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     headers.insert(header::TE, HeaderValue::from_static("trailers"));
@@ -194,6 +191,6 @@ mod tests {
         answer.read_data(b"\x12\x01v");
         assert_eq!(answer.end(Kind::Get), End::Done);
         answer.is_ok = false;
-        assert_eq!(answer.end(Kind::Get), End::Refused);
+        assert_eq!(answer.end(Kind::Get), End::Rejected);
     }
 }

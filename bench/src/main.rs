@@ -27,7 +27,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
-use kvctl::interrupts::Interrupts;
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::cluster::{Place, System};
 use crate::folder::Folder;
@@ -190,14 +190,17 @@ fn run_part(session: &mut Session, name: &str, run: impl FnOnce(&mut Session) ->
 /// A flag that ctrl-c sets: the clusters end and their data is removed.
 fn end_on_interrupt() -> Result<Arc<AtomicBool>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let interrupts = runtime.block_on(async { Interrupts::listen() });
-    let mut interrupts = interrupts.map_err(|failure| anyhow::anyhow!("{}", failure.message))?;
     let is_ended = Arc::new(AtomicBool::new(false));
-    let flag = Arc::clone(&is_ended);
-    std::thread::spawn(move || {
-        runtime.block_on(interrupts.next());
-        flag.store(true, Ordering::Relaxed);
-    });
+    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
+        let signals = runtime.block_on(async { signal(kind) });
+        let mut signals = signals.context("cannot listen for signals")?;
+        let flag = Arc::clone(&is_ended);
+        runtime.spawn(async move {
+            signals.recv().await;
+            flag.store(true, Ordering::Relaxed);
+        });
+    }
+    std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));
     Ok(is_ended)
 }
 

@@ -6,10 +6,10 @@ mod sweeps;
 
 use std::cmp::Ordering;
 
-use kvctl::bench::tally::Latency;
 use kvctl::chart::{self, Bar, Show};
 use kvctl::html;
 use kvctl::study::{Cell, Sheet, Study, in_bytes};
+use loadgen::Latency;
 use serde_json::json;
 
 use crate::cluster::System;

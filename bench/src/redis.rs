@@ -5,10 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kvctl::bench::link::Watchdog;
-use kvctl::bench::plan::{Kind, Operation, Plan};
-use kvctl::bench::tally::End;
-use kvctl::bench::worker::Client;
+use loadgen::{Client, End, Kind, Operation, Plan, Watchdog};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -147,7 +144,7 @@ fn end_of(reply: &[u8]) -> Option<End> {
             let length: usize = std::str::from_utf8(&reply[1..line]).ok()?.parse().ok()?;
             (reply.len() >= line + 2 + length + 2).then_some(End::Done)
         }
-        _ => Some(End::Refused),
+        _ => Some(End::Rejected),
     }
 }
 
@@ -212,7 +209,7 @@ mod tests {
             (b"$3\r\nabc\r\n", Some(End::Done)),
             (b"$3\r\nabc\r", None),
             (b"$0\r\n\r\n", Some(End::Done)),
-            (b"-MOVED 1 127.0.0.1:1\r\n", Some(End::Refused)),
+            (b"-MOVED 1 127.0.0.1:1\r\n", Some(End::Rejected)),
             (b"", None),
         ];
         for (reply, end) in table {

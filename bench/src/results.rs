@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
-use kvctl::bench::run::Schedule;
-use kvctl::bench::tally::Latency;
-use kvctl::bench::timeline::Moment;
+use loadgen::{Latency, Moment, Schedule};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::System;

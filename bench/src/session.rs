@@ -6,9 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use kvctl::bench::plan::{Distribution, Plan, PlanOptions};
-use kvctl::bench::run::{Intensity, Schedule};
-use kvctl::bench::tally::{Report, UNFINISHED};
+use loadgen::{Distribution, Intensity, Plan, PlanOptions, Report, Schedule, UNFINISHED};
 
 use crate::cluster::{Cluster, Place};
 use crate::machine::{self, Usage};

@@ -39,6 +39,7 @@ mod tests {
             "storage",
             "webui",
             "kvnode",
+            "loadgen",
             "kvctl",
         ];
         let allowed: &[(&str, &[&str])] = &[
@@ -64,7 +65,8 @@ mod tests {
                     "webui",
                 ],
             ),
-            ("kvctl", &["placement", "kvapi", "backup"]),
+            ("loadgen", &["placement", "kvapi"]),
+            ("kvctl", &["placement", "kvapi", "backup", "loadgen"]),
         ];
         for (name, allowed) in allowed {
             let manifest = read(format!("{name}/Cargo.toml"));
@@ -77,7 +79,7 @@ mod tests {
 
     #[test]
     fn folders_of_a_crate_depend_on_each_other_in_one_direction() {
-        for name in ["kvcore", "kvredis", "storage", "kvnode", "kvctl"] {
+        for name in ["kvcore", "kvredis", "storage", "kvnode", "loadgen", "kvctl"] {
             let source = root().join(name).join("src");
             let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
             visit(&source, &["rs"], &mut |path, text| {
@@ -115,7 +117,9 @@ mod tests {
     #[test]
     fn bincode_is_used_in_one_file() {
         let mut users = Vec::new();
-        for name in ["placement", "migration", "kvcore", "kvapi", "storage", "kvnode", "kvctl"] {
+        for name in
+            ["placement", "migration", "kvcore", "kvapi", "storage", "kvnode", "loadgen", "kvctl"]
+        {
             visit(&root().join(name).join("src"), &["rs"], &mut |path, text| {
                 if text.contains("bincode::") {
                     users.push(path.to_path_buf());
@@ -175,8 +179,16 @@ mod tests {
     #[test]
     fn no_test_is_ignored_or_expected_to_panic() {
         let marks = [concat!("#[", "ignore"), concat!("#[", "should_panic")];
-        let crates =
-            ["placement", "kvcore", "kvapi", "storage", "kvnode", "kvctl", "integration-tests"];
+        let crates = [
+            "placement",
+            "kvcore",
+            "kvapi",
+            "storage",
+            "kvnode",
+            "loadgen",
+            "kvctl",
+            "integration-tests",
+        ];
         for name in crates {
             for folder in ["src", "tests"] {
                 visit(&root().join(name).join(folder), &["rs"], &mut |path, text| {

@@ -4,16 +4,16 @@
 //! Data goes to stdout, everything else to stderr; the exit code says what kind of end it was.
 
 mod backups;
-pub mod bench;
 mod bulk;
 mod cli;
 mod commands;
 mod credentials;
 mod dev;
-pub mod exit;
+mod exit;
 mod globals;
 mod input;
-pub mod interrupts;
+mod interrupts;
+mod libraries;
 mod listing;
 mod mirror;
 mod output;
@@ -21,7 +21,6 @@ mod probe;
 mod progress;
 #[cfg(test)]
 mod reference;
-mod resolve;
 mod simulate;
 mod survey;
 mod terminal;

@@ -13,7 +13,7 @@ use kvapi::batch::{
     BATCH_OPS_MAX, BATCH_PATH, BatchAnswer, BatchOp, BatchRequest, OpKind, TtlField, is_for_now,
 };
 use kvapi::paths::encode_key64;
-use kvctl::bench::plan::Plan;
+use loadgen::Plan;
 
 use super::Run;
 use crate::cluster::{Cluster, System};

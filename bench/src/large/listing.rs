@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, anyhow, ensure};
 use kvapi::scan::{SCAN_PATH, ScanPage};
-use kvctl::bench::plan::{Distribution, Plan, PlanOptions};
+use loadgen::{Distribution, Plan, PlanOptions};
 
 use super::Run;
 use super::bulk::Action;

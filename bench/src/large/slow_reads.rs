@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
-use kvctl::bench::plan::Plan;
-use kvctl::bench::ringkv::Write;
+use loadgen::{Plan, Write};
 
 use super::Run;
 use super::bulk::Action;

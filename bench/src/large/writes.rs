@@ -6,13 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
-use kvctl::bench::link::LinkError;
-use kvctl::bench::plan::Operation;
-use kvctl::bench::ringkv::{RingkvClient, Target, Write, end_of};
-use kvctl::bench::run::{self, Intensity, Schedule};
-use kvctl::bench::tally::{End, Report};
-use kvctl::bench::worker::Client;
+use anyhow::{Context, Result};
+use loadgen::{
+    Client, End, Intensity, LinkError, Operation, Report, RingkvClient, Schedule, Target, Write,
+    end_of,
+};
 
 use crate::cluster::Cluster;
 use crate::http;
@@ -84,8 +82,7 @@ impl Writes<'_> {
             is_ended: Arc::clone(&is_ended),
             is_interrupted: Arc::clone(&session.is_ended),
         };
-        let report = run::run(&plan, Schedule::Closed(self.duration), &intensity, client);
-        let report = report.map_err(|failure| anyhow!("{}", failure.message))?;
+        let report = loadgen::run(&plan, Schedule::Closed(self.duration), &intensity, client)?;
         session.check()?;
         let errors = std::mem::take(&mut *errors.lock().unwrap_or_else(PoisonError::into_inner));
         Ok((report, errors))
@@ -117,7 +114,7 @@ impl Client for Writer {
         let end = end_of(operation.kind, &reply);
         if end != End::Done {
             let error = match &reply {
-                Ok(reply) => http::describe(reply.status, &reply.refusal),
+                Ok(reply) => http::describe(reply.status, &reply.rejection),
                 Err(LinkError::NotSent) => "no connection".to_owned(),
                 Err(LinkError::Broken) => "broken connection".to_owned(),
                 Err(LinkError::Timeout) => "client timeout".to_owned(),

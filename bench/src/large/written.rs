@@ -1,8 +1,8 @@
 //! The case `written`: the write amplification of new, incompressible 16 KiB values.
 
 use anyhow::{Result, ensure};
-use kvctl::bench::run::Schedule;
 use kvctl::study::in_bytes;
+use loadgen::Schedule;
 
 use super::{FIXED_MEMORY, Run};
 use crate::cluster::Cluster;

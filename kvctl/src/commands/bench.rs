@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use comfy_table::Cell;
 use kvapi::{Consistency, VALUE_BYTES_MAX_CAP};
+use loadgen::{
+    Distribution, Intensity, Plan, PlanOptions, Report, RingkvClient, Route, Routing, Schedule,
+    Target,
+};
 use serde_json::json;
 
-use crate::bench::plan::{Distribution, Plan, PlanOptions};
-use crate::bench::ringkv::{RingkvClient, Route, Target};
-use crate::bench::routing::Routing;
-use crate::bench::run::{self, Intensity, Schedule};
-use crate::bench::tally::Report;
 use crate::commands::get::parse_consistency;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
@@ -47,8 +47,8 @@ pub struct Args {
     #[arg(long, default_value_t = 0.5, value_parser = parse_share)]
     read_share: f64,
     /// Key distribution: uniform, or zipf (a few keys receive most requests).
-    #[arg(long, value_enum, hide_possible_values = true, default_value_t = Distribution::Uniform)]
-    distribution: Distribution,
+    #[arg(long, value_enum, hide_possible_values = true, default_value_t = DistributionArg::Uniform)]
+    distribution: DistributionArg,
     /// Send requests directly to the leader (ring), or to the endpoints (any).
     #[arg(long, value_enum, hide_possible_values = true, default_value_t = RouteArg::Ring)]
     route: RouteArg,
@@ -70,6 +70,14 @@ pub struct Args {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum DistributionArg {
+    /// All keys are equally likely.
+    Uniform,
+    /// A few keys receive most requests.
+    Zipf,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum RouteArg {
     /// Directly to the leader.
     Ring,
@@ -84,7 +92,7 @@ pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
     let is_ended = end_on_interrupt()?;
     let routing = match args.route {
-        RouteArg::Ring => Routing::by_ring(globals.client())?,
+        RouteArg::Ring => Routing::by_ring(globals.client(), note)?,
         RouteArg::Any => Routing::by_endpoint(&globals.client()),
     };
     let target = Arc::new(target_of(globals, &args, routing.route.clone()));
@@ -95,7 +103,7 @@ pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         false => None,
         true => {
             note(&format!("writing {} keys", args.keys));
-            let report = run::run(&plan, Schedule::Preload, &intensity, client)?;
+            let report = loadgen::run(&plan, Schedule::Preload, &intensity, client)?;
             if is_ended.load(Ordering::Relaxed) {
                 return Err(Failure::interrupted("the preload is incomplete"));
             }
@@ -112,7 +120,7 @@ pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Some(rate) => Schedule::Open(rate, args.duration),
     };
     let progress = Progress::lasting(args.duration, "s measured");
-    let report = run::run(&plan, schedule, &intensity, client);
+    let report = loadgen::run(&plan, schedule, &intensity, client);
     progress.end();
     let report = report?;
     drop(routing);
@@ -149,7 +157,10 @@ fn plan_of(args: &Args) -> Plan {
         seed: args.seed,
         keys: args.keys,
         read_share: args.read_share,
-        distribution: args.distribution,
+        distribution: match args.distribution {
+            DistributionArg::Uniform => Distribution::Uniform,
+            DistributionArg::Zipf => Distribution::Zipf,
+        },
         value_bytes: args.value_size,
         key_prefix: args.key_prefix.clone(),
     })
@@ -193,8 +204,8 @@ fn print(
                 "value_bytes": args.value_size,
                 "read_share": args.read_share,
                 "distribution": match args.distribution {
-                    Distribution::Uniform => "uniform",
-                    Distribution::Zipf => "zipf",
+                    DistributionArg::Uniform => "uniform",
+                    DistributionArg::Zipf => "zipf",
                 },
                 "route": match args.route { RouteArg::Ring => "ring", RouteArg::Any => "any" },
                 "consistency": args.consistency.as_str(),
@@ -205,14 +216,49 @@ fn print(
         }));
     }
     if let Some(preloaded) = preloaded {
-        output::text(&format!("preload\n{}\n", preloaded.in_words()))?;
+        output::text(&format!("preload\n{}\n", describe(preloaded)))?;
     }
-    output::text(&report.in_words())?;
+    output::text(&describe(report))?;
     let gets = report.gets.as_ref().map_or(0, |gets| gets.count);
     if report.misses * 10 > gets {
         note("note: more than 10% of reads found no key; pass --preload to write all keys first");
     }
     Ok(())
+}
+
+/// The results as a table and a summary line.
+fn describe(report: &Report) -> String {
+    let columns = ["op", "count", "ops/s", "mean", "p50", "p90", "p99", "p99.9", "max"];
+    let mut rows = Vec::new();
+    for (name, series) in [("get", &report.gets), ("put", &report.puts)] {
+        let Some(series) = series else { continue };
+        let latency = &series.latency_us;
+        let mut row = vec![Cell::new(name), Cell::new(series.count)];
+        row.push(Cell::new(format!("{:.0}", series.per_second)));
+        let values =
+            [latency.mean, latency.p50, latency.p90, latency.p99, latency.p999, latency.max];
+        row.extend(values.map(|micros| Cell::new(format!("{micros:.0}"))));
+        rows.push(row);
+    }
+    let mut text = match rows.is_empty() {
+        true => String::new(),
+        false => {
+            format!("{}latency in microseconds\n\n", output::whole_table(&columns, rows))
+        }
+    };
+    text.push_str(&format!(
+        "{} operations in {:.2} s ({:.0}/s), {} misses, {} redirects, {} retryable errors\n",
+        report.operations,
+        report.elapsed_seconds,
+        report.per_second,
+        report.misses,
+        report.redirects,
+        report.retryable,
+    ));
+    for (kind, count) in &report.errors {
+        text.push_str(&format!("error {kind}: {count}\n"));
+    }
+    text
 }
 
 fn parse_rate(text: &str) -> Result<f64, String> {

@@ -1,4 +1,4 @@
-//! A connection that its worker drives itself: no task, no wake-up from one task to another.
+//! An HTTP/1 connection that its worker polls directly, which saves a task and its wake-ups.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -19,7 +19,7 @@ use tokio::time::{Instant, Sleep};
 type Driver = http1::Connection<TokioIo<Stream>, Full<Bytes>>;
 
 /// Most bytes kept of the body of a refusal.
-const REFUSAL_BYTES_MAX: usize = 64 << 10;
+const REJECTION_BYTES_MAX: usize = 64 << 10;
 
 /// An open connection to a node.
 pub struct Link {
@@ -49,7 +49,7 @@ pub struct Reply {
     /// Epoch of the ring at the node.
     pub epoch: Option<u64>,
     /// The body of a refusal; empty for values.
-    pub refusal: Bytes,
+    pub rejection: Bytes,
 }
 
 /// Why nothing came back.
@@ -148,23 +148,23 @@ impl Link {
         let exchange = async move {
             sender.ready().await.map_err(|_| LinkError::NotSent)?;
             let sent = sender.try_send_request(request).await;
-            let answer = sent.map_err(|mut error| match error.take_message() {
+            let response = sent.map_err(|mut error| match error.take_message() {
                 Some(_) => LinkError::NotSent,
                 None => LinkError::Broken,
             })?;
-            let status = answer.status().as_u16();
-            let epoch = answer.headers().get(KV_RING_EPOCH).and_then(parse_number);
-            let mut body = answer.into_body();
-            let mut refusal = BytesMut::new();
+            let status = response.status().as_u16();
+            let epoch = response.headers().get(KV_RING_EPOCH).and_then(parse_number);
+            let mut body = response.into_body();
+            let mut rejection = BytesMut::new();
             while let Some(frame) = body.frame().await {
                 let frame = frame.map_err(|_| LinkError::Broken)?;
                 if let (400.., Ok(data)) = (status, frame.into_data())
-                    && refusal.len() + data.len() <= REFUSAL_BYTES_MAX
+                    && rejection.len() + data.len() <= REJECTION_BYTES_MAX
                 {
-                    refusal.extend_from_slice(&data);
+                    rejection.extend_from_slice(&data);
                 }
             }
-            Ok::<Reply, LinkError>(Reply { status, epoch, refusal: refusal.freeze() })
+            Ok::<Reply, LinkError>(Reply { status, epoch, rejection: rejection.freeze() })
         };
         let mut exchange = pin!(exchange);
         let driven = poll_fn(|context| {

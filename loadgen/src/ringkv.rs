@@ -1,4 +1,4 @@
-//! A client of ringkv: a connection to each node that it needs, and the ring that says which.
+//! The ringkv client of a worker. It routes by the ring and keeps one connection per node.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -19,7 +19,7 @@ use super::worker::{COOL_DOWN, Client};
 
 /// Refusals that name another leader are followed at once this often in a row, then with a pause:
 /// while a leader changes, two nodes may name each other.
-const REDIRECTS_AT_ONCE_MAX: u64 = 2;
+const IMMEDIATE_REDIRECTS_MAX: u64 = 2;
 
 /// How operations find a node.
 #[derive(Clone, Debug)]
@@ -93,8 +93,8 @@ impl RingkvClient {
         let target = Arc::clone(&self.target);
         match &target.route {
             Route::Any(addresses) => {
-                let place = self.number % addresses.len();
-                let reply = self.send(place, &addresses[place], false, index, operation).await;
+                let slot = self.number % addresses.len();
+                let reply = self.send(slot, &addresses[slot], false, index, operation).await;
                 if matches!(reply, Err(LinkError::NotSent)) {
                     self.number += 1;
                 }
@@ -137,9 +137,9 @@ impl RingkvClient {
     ) -> (Result<Reply, LinkError>, u64) {
         let mut redirects = 0;
         let mut passed_over = 0;
-        let mut place = table.first(partition);
+        let mut slot = table.first(partition);
         loop {
-            let Some(node) = place else {
+            let Some(node) = slot else {
                 return (Err(LinkError::NotSent), redirects);
             };
             let address = &table.nodes()[node].client_address;
@@ -156,12 +156,13 @@ impl RingkvClient {
                 }
                 Ok(reply) if reply.status == 421 => {
                     redirects += 1;
-                    let leader = leader_of(table, &reply.refusal).filter(|leader| *leader != node);
+                    let leader =
+                        leader_of(table, &reply.rejection).filter(|leader| *leader != node);
                     match leader {
                         Some(leader) => table.learn(partition, leader),
                         None => table.forget(partition, node),
                     }
-                    leader.filter(|_| redirects <= REDIRECTS_AT_ONCE_MAX)
+                    leader.filter(|_| redirects <= IMMEDIATE_REDIRECTS_MAX)
                 }
                 Ok(reply) if reply.status == 503 => {
                     table.forget(partition, node);
@@ -175,7 +176,7 @@ impl RingkvClient {
                 }
             };
             match next {
-                Some(_) => place = next,
+                Some(_) => slot = next,
                 None => return (reply, redirects),
             }
         }
@@ -183,7 +184,7 @@ impl RingkvClient {
 
     async fn send(
         &mut self,
-        place: usize,
+        slot: usize,
         address: &str,
         is_direct: bool,
         index: u64,
@@ -191,14 +192,14 @@ impl RingkvClient {
     ) -> Result<Reply, LinkError> {
         let call = self.call(index, operation)?;
         let target = &self.target;
-        if self.links.len() <= place {
-            self.links.resize_with(place + 1, || None);
+        if self.links.len() <= slot {
+            self.links.resize_with(slot + 1, || None);
         }
         let started = Instant::now();
         let mut reply = Err(LinkError::NotSent);
         // The second round is for a connection that the node had closed in the meantime.
         for _ in 0..2 {
-            let mut link = match self.links[place].take() {
+            let mut link = match self.links[slot].take() {
                 Some(link) => link,
                 None => {
                     let opening = Link::open(address, is_direct, target.security.as_ref());
@@ -210,7 +211,7 @@ impl RingkvClient {
             };
             reply = link.exchange(call.clone(), started, &mut self.watchdog).await;
             match &reply {
-                Ok(_) => self.links[place] = Some(link),
+                Ok(_) => self.links[slot] = Some(link),
                 Err(LinkError::NotSent) => continue,
                 Err(LinkError::Broken | LinkError::Timeout) => {}
             }
@@ -270,8 +271,8 @@ fn moved(mut links: Vec<Option<Link>>, from: &RouteTable, to: &RouteTable) -> Ve
     to.nodes().iter().map(|node| link_to(&node.client_address)).collect()
 }
 
-fn leader_of(table: &RouteTable, refusal: &[u8]) -> Option<usize> {
-    let problem: Problem = serde_json::from_slice(refusal).ok()?;
+fn leader_of(table: &RouteTable, rejection: &[u8]) -> Option<usize> {
+    let problem: Problem = serde_json::from_slice(rejection).ok()?;
     let leader = problem.leader?;
     table
         .node_by_name(leader.name.as_str())
@@ -287,7 +288,7 @@ pub fn end_of(kind: Kind, reply: &Result<Reply, LinkError>) -> End {
         Ok(reply) => match (reply.status, kind) {
             (200..=299, _) => End::Done,
             (404, Kind::Get) => End::Miss,
-            (429 | 503, _) if is_not_applied(&reply.refusal) => End::Retryable(reply.status),
+            (429 | 503, _) if is_not_applied(&reply.rejection) => End::Retryable(reply.status),
             (421, _) => End::Redirects,
             (504, _) => End::Unknown,
             (status, _) => End::Status(status),
@@ -295,8 +296,8 @@ pub fn end_of(kind: Kind, reply: &Result<Reply, LinkError>) -> End {
     }
 }
 
-fn is_not_applied(refusal: &[u8]) -> bool {
-    serde_json::from_slice::<Problem>(refusal)
+fn is_not_applied(rejection: &[u8]) -> bool {
+    serde_json::from_slice::<Problem>(rejection)
         .is_ok_and(|problem| problem.outcome == Outcome::NotApplied)
 }
 

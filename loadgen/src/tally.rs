@@ -1,16 +1,14 @@
-//! What was measured: latencies per kind of operation, and everything that was not a success.
+//! The results of a run: latency histograms per operation kind, and error counts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use comfy_table::Cell;
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::plan::Kind;
 use super::timeline::Timeline;
-use crate::output;
 
 /// Latencies are kept from a microsecond to a minute, with three significant digits.
 const LATENCY_MIN_NANOS: u64 = 1_000;
@@ -41,7 +39,7 @@ pub enum End {
     /// Another status.
     Status(u16),
     /// Another system's way to say no.
-    Refused,
+    Rejected,
 }
 
 /// The results of one thread, or of all.
@@ -54,7 +52,7 @@ pub struct Tally {
     retryable: u64,
     errors: BTreeMap<String, u64>,
     /// Operations that have started and not ended.
-    under_way: u64,
+    in_flight: u64,
     timeline: Option<Timeline>,
 }
 
@@ -126,19 +124,19 @@ impl Tally {
             redirects: 0,
             retryable: 0,
             errors: BTreeMap::new(),
-            under_way: 0,
+            in_flight: 0,
             timeline: timeline.map(|(started, width)| Timeline::new(started, width)),
         }
     }
 
     /// Counts an operation that starts.
     pub fn begin(&mut self) {
-        self.under_way += 1;
+        self.in_flight += 1;
     }
 
     /// Counts what is still under way as unfinished: the run is over.
     pub fn note_unfinished(&mut self) {
-        let unfinished = std::mem::take(&mut self.under_way);
+        let unfinished = std::mem::take(&mut self.in_flight);
         self.count_errors(UNFINISHED, unfinished);
     }
 
@@ -149,7 +147,7 @@ impl Tally {
 
     /// Counts an operation that ended.
     pub fn record(&mut self, kind: Kind, end: End, latency: Duration, redirects: u64) {
-        self.under_way = self.under_way.saturating_sub(1);
+        self.in_flight = self.in_flight.saturating_sub(1);
         self.redirects += redirects;
         if let Some(timeline) = &mut self.timeline {
             timeline.record(kind, latency, matches!(end, End::Done | End::Miss));
@@ -172,7 +170,7 @@ impl Tally {
             End::Timeout => self.count_error("timeout".to_owned()),
             End::Unknown => self.count_error("outcome-unknown".to_owned()),
             End::Redirects => self.count_error("too-many-redirects".to_owned()),
-            End::Refused => self.count_error("refused".to_owned()),
+            End::Rejected => self.count_error("refused".to_owned()),
             End::Status(status) => self.count_error(format!("status-{status}")),
         }
     }
@@ -222,43 +220,6 @@ impl Tally {
     }
 }
 
-impl Report {
-    /// The results for people.
-    pub fn in_words(&self) -> String {
-        let columns = ["op", "count", "ops/s", "mean", "p50", "p90", "p99", "p99.9", "max"];
-        let mut rows = Vec::new();
-        for (name, series) in [("get", &self.gets), ("put", &self.puts)] {
-            let Some(series) = series else { continue };
-            let latency = &series.latency_us;
-            let mut row = vec![Cell::new(name), Cell::new(series.count)];
-            row.push(Cell::new(format!("{:.0}", series.per_second)));
-            let values =
-                [latency.mean, latency.p50, latency.p90, latency.p99, latency.p999, latency.max];
-            row.extend(values.map(|micros| Cell::new(format!("{micros:.0}"))));
-            rows.push(row);
-        }
-        let mut text = match rows.is_empty() {
-            true => String::new(),
-            false => {
-                format!("{}latency in microseconds\n\n", output::whole_table(&columns, rows))
-            }
-        };
-        text.push_str(&format!(
-            "{} operations in {:.2} s ({:.0}/s), {} misses, {} redirects, {} retryable errors\n",
-            self.operations,
-            self.elapsed_seconds,
-            self.per_second,
-            self.misses,
-            self.redirects,
-            self.retryable,
-        ));
-        for (kind, count) in &self.errors {
-            text.push_str(&format!("error {kind}: {count}\n"));
-        }
-        text
-    }
-}
-
 fn series(histogram: &Histogram<u64>, seconds: f64) -> Option<Series> {
     if histogram.is_empty() {
         return None;
@@ -300,6 +261,6 @@ mod tests {
         assert_eq!(gets.count, 101);
         assert!((49_000.0..51_000.0).contains(&gets.latency_us.p50), "{gets:?}");
         assert!((99_000.0..101_000.0).contains(&gets.latency_us.max), "{gets:?}");
-        assert!(report.in_words().contains("error timeout: 1"));
+        assert_eq!(report.errors["timeout"], 1);
     }
 }

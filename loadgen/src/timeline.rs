@@ -1,4 +1,4 @@
-//! How latency changed in the course of a run.
+//! Latency over the course of a run, in time slots of equal width.
 
 use std::time::Duration;
 
@@ -46,16 +46,16 @@ pub struct Moment {
 
 impl Timeline {
     /// An empty one, cut into slots of this width.
-    pub fn new(started: Instant, width: Duration) -> Self {
+    pub(super) fn new(started: Instant, width: Duration) -> Self {
         Self { started, width, slots: Vec::new() }
     }
 
     /// Counts an operation that ends now and was due that long ago.
-    pub fn record(&mut self, kind: Kind, latency: Duration, succeeded: bool) {
-        self.place(kind, self.started.elapsed().saturating_sub(latency), latency, succeeded);
+    pub(super) fn record(&mut self, kind: Kind, latency: Duration, succeeded: bool) {
+        self.record_at(kind, self.started.elapsed().saturating_sub(latency), latency, succeeded);
     }
 
-    fn place(&mut self, kind: Kind, due: Duration, latency: Duration, succeeded: bool) {
+    fn record_at(&mut self, kind: Kind, due: Duration, latency: Duration, succeeded: bool) {
         let slot = (due.as_nanos() / self.width.as_nanos().max(1)) as usize;
         self.reach(slot + 1);
         let slot = &mut self.slots[slot][kind as usize];
@@ -66,7 +66,7 @@ impl Timeline {
     }
 
     /// Adds another thread's operations.
-    pub fn merge(&mut self, other: &Self) {
+    pub(super) fn merge(&mut self, other: &Self) {
         self.reach(other.slots.len());
         let pairs = self.slots.iter_mut().flatten().zip(other.slots.iter().flatten());
         pairs.for_each(|(mine, theirs)| mine.merge(theirs));
@@ -130,9 +130,9 @@ mod tests {
         let millis = Duration::from_millis;
         let timeline = || Timeline::new(Instant::now(), millis(500));
         let (mut one, mut two) = (timeline(), timeline());
-        one.place(Kind::Get, millis(1050), millis(50), true);
-        one.place(Kind::Put, millis(300), millis(800), true);
-        two.place(Kind::Get, millis(0), millis(1100), false);
+        one.record_at(Kind::Get, millis(1050), millis(50), true);
+        one.record_at(Kind::Put, millis(300), millis(800), true);
+        two.record_at(Kind::Get, millis(0), millis(1100), false);
         one.merge(&two);
         let moments = one.moments();
         let counts: Vec<_> = moments.iter().map(|it| (it.operations, it.failures)).collect();

@@ -1,4 +1,4 @@
-//! Which node is asked for what, renewed while a load runs.
+//! The route table that all workers share, refreshed in the background while a load runs.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,13 +8,12 @@ use kvapi::{Client, RouteTable};
 use tokio::time::Instant;
 
 use super::ringkv::Route;
-use crate::exit::{Exit, Failure};
-use crate::output::note;
+use crate::Error;
 use crate::resolve::unresolvable;
 
 /// How often routes are renewed, and how often a newer ring is looked for in between.
-const RENEWAL: Duration = Duration::from_secs(1);
-const LOOK: Duration = Duration::from_millis(50);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The routes that all clients use, replaced while they run.
 #[derive(Debug)]
@@ -22,12 +21,12 @@ pub struct Routes {
     pub(super) generation: AtomicU64,
     pub(super) table: Mutex<Arc<RouteTable>>,
     /// Some node has a newer ring.
-    pub is_outdated: AtomicBool,
+    pub(super) is_outdated: AtomicBool,
 }
 
 impl Routes {
     /// Routes by this table.
-    pub fn new(table: Arc<RouteTable>) -> Self {
+    pub(super) fn new(table: Arc<RouteTable>) -> Self {
         Self {
             generation: AtomicU64::new(1),
             table: Mutex::new(table),
@@ -56,10 +55,10 @@ pub struct Routing {
 
 impl Routing {
     /// Straight to the leaders; to the client's endpoints if this machine does not know their names.
-    pub fn by_ring(client: Client) -> Result<Self, Failure> {
+    /// `note` receives the message that says so.
+    pub fn by_ring(client: Client, note: impl FnOnce(&str)) -> Result<Self, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let runtime = runtime
-            .map_err(|error| Failure::new(Exit::CheckFailed, format!("cannot start: {error}")))?;
+        let runtime = runtime.map_err(Error::Runtime)?;
         let table = runtime.block_on(client.refresh())?;
         let lost = runtime.block_on(unresolvable(&table));
         if !lost.is_empty() {
@@ -72,8 +71,8 @@ impl Routing {
         let routes = Arc::new(Routes::new(table));
         let route = Route::Ring(Arc::clone(&routes));
         let is_over = Arc::new(AtomicBool::new(false));
-        let told = Arc::clone(&is_over);
-        let renewal = std::thread::spawn(move || runtime.block_on(renew(client, routes, told)));
+        let stop = Arc::clone(&is_over);
+        let renewal = std::thread::spawn(move || runtime.block_on(renew(client, routes, stop)));
         Ok(Self { route, is_over, renewal: Some(renewal) })
     }
 
@@ -99,7 +98,7 @@ impl Drop for Routing {
 async fn renew(client: Client, routes: Arc<Routes>, is_over: Arc<AtomicBool>) {
     let over = async {
         while !is_over.load(Ordering::Relaxed) {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::select! {
@@ -112,9 +111,9 @@ async fn renew(client: Client, routes: Arc<Routes>, is_over: Arc<AtomicBool>) {
 async fn keep_renewing(client: Client, routes: Arc<Routes>) {
     let mut renewed = Instant::now();
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let is_outdated = routes.is_outdated.swap(false, Ordering::Relaxed);
-        if !is_outdated && renewed.elapsed() < RENEWAL {
+        if !is_outdated && renewed.elapsed() < REFRESH_INTERVAL {
             continue;
         }
         renewed = Instant::now();

@@ -1,5 +1,6 @@
-//! A worker: one operation after the other, each when its time has come. How an operation is performed is
-//! its client's affair, so every system is measured by the same loop.
+//! The worker loop, which starts each operation when it is due.
+//!
+//! A [`Client`] performs the operations, so the same loop measures every system.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,7 +15,7 @@ use super::tally::{End, Tally};
 /// Pause after a refusal or a lost node, so that an outage is not answered with a storm.
 pub const COOL_DOWN: Duration = Duration::from_millis(5);
 /// Time for one key of the preload, over all attempts. A key that cannot be written ends the preload.
-const PRELOAD_PATIENCE: Duration = Duration::from_secs(10);
+const PRELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client of a system under load.
 pub trait Client: Send + 'static {
@@ -57,7 +58,7 @@ pub struct Load {
     /// No more operations are to start.
     pub is_ended: Arc<AtomicBool>,
     /// A key of the preload could not be written.
-    pub is_given_up: AtomicBool,
+    pub is_aborted: AtomicBool,
 }
 
 /// One worker.
@@ -71,7 +72,7 @@ impl Load {
     /// The next operation and the time from which its latency counts.
     async fn next(&self) -> Option<(u64, Instant)> {
         let is_ended =
-            self.is_ended.load(Ordering::Relaxed) || self.is_given_up.load(Ordering::Relaxed);
+            self.is_ended.load(Ordering::Relaxed) || self.is_aborted.load(Ordering::Relaxed);
         match &self.pace {
             // What an open loop has released is still carried out.
             Pace::Closed(_) | Pace::Preload if is_ended => None,
@@ -113,11 +114,11 @@ impl<C: Client> Worker<C> {
                 let (end, redirects) = self.client.perform(index, operation).await;
                 let succeeded = matches!(end, End::Done | End::Miss);
                 // A key is counted once, however many attempts it took.
-                let is_given_up = is_preload && !succeeded && started.elapsed() >= PRELOAD_PATIENCE;
-                if is_given_up {
-                    load.is_given_up.store(true, Ordering::Relaxed);
+                let is_aborted = is_preload && !succeeded && started.elapsed() >= PRELOAD_TIMEOUT;
+                if is_aborted {
+                    load.is_aborted.store(true, Ordering::Relaxed);
                 }
-                let is_last = succeeded || !is_preload || load.is_given_up.load(Ordering::Relaxed);
+                let is_last = succeeded || !is_preload || load.is_aborted.load(Ordering::Relaxed);
                 if is_last {
                     self.tally().record(operation.kind, end, started.elapsed(), redirects);
                 }

@@ -1,5 +1,7 @@
-//! Whether this machine knows the names by which nodes are advertised. Nodes in containers often have
-//! names of their own network: from outside they are reached by the endpoints alone.
+//! Checks that the nodes' advertised addresses resolve on this machine.
+//!
+//! Nodes in containers often advertise names that exist only on the container network. From
+//! outside, they are reachable only through the endpoints.
 
 use std::time::Duration;
 

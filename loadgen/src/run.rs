@@ -1,4 +1,4 @@
-//! A run: threads with their workers, and the clock of an open loop.
+//! Runs a load: starts the threads and their workers, and paces an open loop.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,15 +11,15 @@ use tokio::time::Instant;
 use super::plan::Plan;
 use super::tally::{Report, Tally};
 use super::worker::{Client, Load, Pace, Worker};
-use crate::exit::{Exit, Failure};
+use crate::Error;
 
 /// How often the end of a run is looked for.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The clock of an open loop sleeps at least this long; arrivals in between are released together.
 const TICK_MIN: Duration = Duration::from_micros(100);
 /// Operations under way at the end have this long to end as well. What takes longer is counted as
 /// unfinished: a run ends in time, whatever the nodes do.
-pub const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN: Duration = Duration::from_secs(1);
 
 /// How hard the load is.
 #[derive(Clone, Debug)]
@@ -52,7 +52,7 @@ pub fn run<C: Client>(
     schedule: Schedule,
     intensity: &Intensity,
     client: impl Fn(usize) -> C + Sync,
-) -> Result<Report, Failure> {
+) -> Result<Report, Error> {
     let started = Instant::now();
     let ends_at = match schedule {
         Schedule::Closed(duration) | Schedule::Open(_, duration) => Some(started + duration),
@@ -70,7 +70,7 @@ pub fn run<C: Client>(
         pace,
         next: AtomicU64::new(0),
         is_ended: Arc::clone(&intensity.is_ended),
-        is_given_up: AtomicBool::new(false),
+        is_aborted: AtomicBool::new(false),
     });
     let (tallies, unstarted) = std::thread::scope(|scope| {
         let threads = intensity.threads.min(intensity.connections).max(1);
@@ -88,10 +88,7 @@ pub fn run<C: Client>(
         };
         let tallies = workers
             .into_iter()
-            .map(|thread| {
-                let failed = Failure::new(Exit::CheckFailed, "a load generator thread failed");
-                thread.join().unwrap_or(Err(failed))
-            })
+            .map(|thread| thread.join().unwrap_or(Err(Error::Panicked)))
             .collect::<Vec<_>>();
         (tallies, unstarted)
     });
@@ -109,10 +106,9 @@ fn run_thread<C: Client>(
     tally: Tally,
     clients: impl Iterator<Item = C>,
     ends_at: Option<Instant>,
-) -> Result<Tally, Failure> {
+) -> Result<Tally, Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime
-        .map_err(|error| Failure::new(Exit::CheckFailed, format!("cannot start: {error}")))?;
+    let runtime = runtime.map_err(Error::Runtime)?;
     let tally = Arc::new(Mutex::new(tally));
     runtime.block_on(async {
         let mut workers = JoinSet::new();
@@ -135,7 +131,7 @@ fn run_thread<C: Client>(
 async fn drained(load: &Load, ends_at: Option<Instant>) {
     let is_over = || ends_at.is_some_and(|end| Instant::now() >= end);
     while !is_over() && !load.is_ended.load(Ordering::Relaxed) {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     tokio::time::sleep(DRAIN).await;
 }

@@ -1,4 +1,4 @@
-//! Which operation comes when: kinds, keys and values as functions of seed and index.
+//! The sequence of operations. Kinds, keys and values are functions of the seed and the index.
 
 use bytes::Bytes;
 use kvapi::paths;
@@ -21,7 +21,7 @@ pub enum Kind {
 }
 
 /// How often each key is chosen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Distribution {
     /// All keys are equally likely.
     Uniform,

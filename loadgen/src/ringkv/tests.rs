@@ -17,13 +17,13 @@ use placement::{
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::bench::plan::{Distribution, PlanOptions};
-use crate::bench::tally::{Report, Tally};
-use crate::bench::worker::{Load, Pace, Worker};
+use crate::plan::{Distribution, PlanOptions};
+use crate::tally::{Report, Tally};
+use crate::worker::{Load, Pace, Worker};
 
 /// What a node of these tests does with every request.
 #[derive(Clone)]
-enum Manner {
+enum Behavior {
     /// It leads every partition.
     Leads,
     /// It names this node.
@@ -31,43 +31,43 @@ enum Manner {
     /// It names this node to so many requests, and leads from then on.
     NamesAtFirst(DirectoryNode, u64),
     /// It refuses with this code.
-    Refuses(ProblemCode),
+    Rejects(ProblemCode),
     /// It takes the request and closes the connection.
     Breaks,
     /// It never answers.
     Hangs,
 }
 
-async fn node(listener: TcpListener, manner: Manner, calls: Arc<AtomicU64>) {
+async fn node(listener: TcpListener, behavior: Behavior, calls: Arc<AtomicU64>) {
     while let Ok((stream, _)) = listener.accept().await {
-        let (manner, calls) = (manner.clone(), Arc::clone(&calls));
+        let (behavior, calls) = (behavior.clone(), Arc::clone(&calls));
         tokio::spawn(async move {
-            let service = service_fn(|request| answer(request, manner.clone(), &calls));
+            let service = service_fn(|request| respond(request, behavior.clone(), &calls));
             let server = hyper::server::conn::http1::Builder::new();
             let _ = server.serve_connection(TokioIo::new(stream), service).await;
         });
     }
 }
 
-async fn answer(
+async fn respond(
     request: Request<Incoming>,
-    manner: Manner,
+    behavior: Behavior,
     calls: &AtomicU64,
 ) -> Result<Response<Full<Bytes>>, &'static str> {
     let earlier = calls.fetch_add(1, Ordering::SeqCst);
     assert_eq!(request.headers().get(KV_ROUTE).map(|value| value.as_bytes()), Some(&b"direct"[..]));
     let _ = request.into_body().collect().await;
-    let refused = |code| Problem::new(code, "as told");
-    Ok(match manner {
-        Manner::NamesAtFirst(_, count) if earlier >= count => Response::new(Full::default()),
-        Manner::Leads => Response::new(Full::default()),
-        Manner::Names(leader) | Manner::NamesAtFirst(leader, _) => {
-            let refusal = refused(ProblemCode::NotLeader);
-            refusal.with_leader(Some(leader.leader_hint()), vec![]).to_response(0).map(Full::new)
+    let rejected = |code| Problem::new(code, "as told");
+    Ok(match behavior {
+        Behavior::NamesAtFirst(_, count) if earlier >= count => Response::new(Full::default()),
+        Behavior::Leads => Response::new(Full::default()),
+        Behavior::Names(leader) | Behavior::NamesAtFirst(leader, _) => {
+            let rejection = rejected(ProblemCode::NotLeader);
+            rejection.with_leader(Some(leader.leader_hint()), vec![]).to_response(0).map(Full::new)
         }
-        Manner::Refuses(code) => refused(code).to_response(0).map(Full::new),
-        Manner::Breaks => return Err("closed"),
-        Manner::Hangs => {
+        Behavior::Rejects(code) => rejected(code).to_response(0).map(Full::new),
+        Behavior::Breaks => return Err("closed"),
+        Behavior::Hangs => {
             let never: Infallible = std::future::pending().await;
             match never {}
         }
@@ -82,7 +82,7 @@ struct Pair {
 
 impl Pair {
     /// The second node leads nothing on its own account: the manners are given the directory.
-    async fn start(manners: impl Fn(&[DirectoryNode]) -> [Manner; 2]) -> Self {
+    async fn start(behaviors: impl Fn(&[DirectoryNode]) -> [Behavior; 2]) -> Self {
         let mut listeners = Vec::new();
         let mut nodes = Vec::new();
         for number in 1..=2u128 {
@@ -99,8 +99,10 @@ impl Pair {
             listeners.push(listener);
         }
         let calls = [Arc::default(), Arc::default()];
-        for ((listener, manner), calls) in listeners.into_iter().zip(manners(&nodes)).zip(&calls) {
-            tokio::spawn(node(listener, manner, Arc::clone(calls)));
+        for ((listener, behavior), calls) in
+            listeners.into_iter().zip(behaviors(&nodes)).zip(&calls)
+        {
+            tokio::spawn(node(listener, behavior, Arc::clone(calls)));
         }
         let specs = nodes.iter().map(|node| NodeSpec {
             id: node.id,
@@ -156,7 +158,7 @@ impl Pair {
             pace,
             next: AtomicU64::new(0),
             is_ended: Arc::default(),
-            is_given_up: AtomicBool::new(false),
+            is_aborted: AtomicBool::new(false),
         };
         let tally = Arc::new(Mutex::new(Tally::new(None)));
         Worker::new(Arc::new(load), Arc::clone(&tally), client).run().await;
@@ -175,7 +177,7 @@ fn briefly() -> Pace {
 
 #[tokio::test]
 async fn requests_go_to_the_primary_of_each_key() {
-    let pair = Pair::start(|_| [Manner::Leads, Manner::Leads]).await;
+    let pair = Pair::start(|_| [Behavior::Leads, Behavior::Leads]).await;
     let report = pair.write_all(Pace::Preload).await;
     assert_eq!((report.operations, report.redirects), (64, 0));
     let [first, second] = pair.calls();
@@ -183,8 +185,8 @@ async fn requests_go_to_the_primary_of_each_key() {
 }
 
 #[tokio::test]
-async fn a_leader_that_a_refusal_names_is_remembered_for_its_partition() {
-    let pair = Pair::start(|nodes| [Manner::Names(nodes[1].clone()), Manner::Leads]).await;
+async fn a_leader_that_a_rejection_names_is_remembered_for_its_partition() {
+    let pair = Pair::start(|nodes| [Behavior::Names(nodes[1].clone()), Behavior::Leads]).await;
     let report = pair.write_all(Pace::Preload).await;
     assert_eq!(report.operations, 64);
     assert!(report.errors.is_empty(), "{report:?}");
@@ -197,7 +199,7 @@ async fn a_leader_that_a_refusal_names_is_remembered_for_its_partition() {
 #[tokio::test]
 async fn an_operation_waits_while_a_leader_changes() {
     let pair = Pair::start(|nodes| {
-        [Manner::Names(nodes[1].clone()), Manner::NamesAtFirst(nodes[0].clone(), 7)]
+        [Behavior::Names(nodes[1].clone()), Behavior::NamesAtFirst(nodes[0].clone(), 7)]
     })
     .await;
     let report = pair.write_all(Pace::Preload).await;
@@ -211,7 +213,7 @@ async fn an_operation_waits_while_a_leader_changes() {
 #[tokio::test]
 async fn nodes_that_name_each_other_end_an_operation_and_not_the_run() {
     let pair =
-        Pair::start(|nodes| [Manner::Names(nodes[1].clone()), Manner::Names(nodes[0].clone())])
+        Pair::start(|nodes| [Behavior::Names(nodes[1].clone()), Behavior::Names(nodes[0].clone())])
             .await;
     let report = pair.write_all(briefly()).await;
     assert_eq!(report.operations, 0);
@@ -221,14 +223,14 @@ async fn nodes_that_name_each_other_end_an_operation_and_not_the_run() {
 #[tokio::test]
 async fn failures_are_counted_by_kind() {
     let table = [
-        (Manner::Refuses(ProblemCode::Overloaded), "retryable-503"),
-        (Manner::Refuses(ProblemCode::OutcomeUnknown), "outcome-unknown"),
-        (Manner::Refuses(ProblemCode::Internal), "status-500"),
-        (Manner::Breaks, "connection-broken"),
-        (Manner::Hangs, "timeout"),
+        (Behavior::Rejects(ProblemCode::Overloaded), "retryable-503"),
+        (Behavior::Rejects(ProblemCode::OutcomeUnknown), "outcome-unknown"),
+        (Behavior::Rejects(ProblemCode::Internal), "status-500"),
+        (Behavior::Breaks, "connection-broken"),
+        (Behavior::Hangs, "timeout"),
     ];
-    for (manner, kind) in table {
-        let pair = Pair::start(|_| [manner.clone(), manner.clone()]).await;
+    for (behavior, kind) in table {
+        let pair = Pair::start(|_| [behavior.clone(), behavior.clone()]).await;
         let report = pair.write_all_within(Duration::from_millis(100), briefly()).await;
         assert_eq!(report.operations, 0, "{kind}");
         assert_eq!(report.errors.keys().collect::<Vec<_>>(), [kind]);

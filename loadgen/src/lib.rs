@@ -1,0 +1,42 @@
+//! The load generator behind `kvctl bench` and the `bench` binary.
+//!
+//! It shares a machine with the nodes that it measures, so requests must be cheap. Each thread runs
+//! its workers on a single-threaded runtime, each worker drives its own connections without another
+//! task, and nothing is allocated per request except the request itself.
+//!
+//! The i-th operation depends only on the seed and i, regardless of which worker performs it.
+//!
+//! Start at [`run()`], which executes a [`Plan`] through any [`Client`].
+
+mod link;
+mod plan;
+mod resolve;
+mod ringkv;
+mod routing;
+mod run;
+mod tally;
+mod timeline;
+mod worker;
+
+pub use link::{LinkError, Reply, Watchdog};
+pub use plan::{Distribution, Kind, Operation, Plan, PlanOptions};
+pub use ringkv::{RingkvClient, Route, Target, Write, end_of};
+pub use routing::{Routes, Routing};
+pub use run::{Intensity, Schedule, run};
+pub use tally::{End, Latency, Report, Series, UNFINISHED};
+pub use timeline::{Moment, Timeline};
+pub use worker::Client;
+
+/// Why a load could not be run. Failed operations are not errors: the [`Report`] counts them.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The ring could not be fetched.
+    #[error(transparent)]
+    Cluster(#[from] kvapi::ClientError),
+    /// A runtime could not be created.
+    #[error("cannot start: {0}")]
+    Runtime(std::io::Error),
+    /// A thread panicked.
+    #[error("a load generator thread failed")]
+    Panicked,
+}
