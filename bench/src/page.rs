@@ -6,11 +6,11 @@ mod sweeps;
 
 use std::cmp::Ordering;
 
-use kvctl::chart::{self, Bar, Show};
-use kvctl::html;
-use kvctl::study::{Cell, Sheet, Study, in_bytes};
 use loadgen::Latency;
 use serde_json::json;
+use studies::chart::{self, Bar, Show};
+use studies::html;
+use studies::{Cell, Sheet, Study, in_bytes};
 
 use crate::cluster::System;
 use crate::results::{Part, Results, Sample, Spread};

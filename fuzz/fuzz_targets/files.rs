@@ -7,9 +7,6 @@ mod credentials;
 #[allow(dead_code)]
 #[path = "../../kvctl/src/exit.rs"]
 mod exit;
-#[allow(dead_code)]
-#[path = "../../kvctl/src/simulate/file.rs"]
-mod keys;
 
 use std::path::PathBuf;
 use std::sync::LazyLock;
@@ -24,8 +21,8 @@ static FILE: LazyLock<PathBuf> = LazyLock::new(|| std::env::temp_dir().join("rin
 
 fuzz_target!(|input: &[u8]| {
     std::fs::write(&*FILE, input).expect("there is room");
-    let _ = keys::read_sizes(&FILE);
-    if let Ok(file) = keys::KeyFile::open(&FILE) {
+    let _ = studies::read_sizes(&FILE);
+    if let Ok(file) = studies::KeyFile::open(&FILE) {
         while let Ok(Some(_)) = file.visit_batch(|_| {}) {}
     }
 

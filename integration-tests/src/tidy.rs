@@ -40,6 +40,7 @@ mod tests {
             "webui",
             "kvnode",
             "loadgen",
+            "studies",
             "kvctl",
         ];
         let allowed: &[(&str, &[&str])] = &[
@@ -66,7 +67,9 @@ mod tests {
                 ],
             ),
             ("loadgen", &["placement", "kvapi"]),
-            ("kvctl", &["placement", "kvapi", "backup", "loadgen"]),
+            ("studies", &["placement"]),
+            ("kvctl", &["placement", "kvapi", "backup", "loadgen", "studies"]),
+            ("bench", &["kvapi", "loadgen", "studies"]),
         ];
         for (name, allowed) in allowed {
             let manifest = read(format!("{name}/Cargo.toml"));
@@ -79,7 +82,7 @@ mod tests {
 
     #[test]
     fn folders_of_a_crate_depend_on_each_other_in_one_direction() {
-        for name in ["kvcore", "kvredis", "storage", "kvnode", "loadgen", "kvctl"] {
+        for name in ["kvcore", "kvredis", "storage", "kvnode", "loadgen", "studies", "kvctl"] {
             let source = root().join(name).join("src");
             let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
             visit(&source, &["rs"], &mut |path, text| {
@@ -117,9 +120,17 @@ mod tests {
     #[test]
     fn bincode_is_used_in_one_file() {
         let mut users = Vec::new();
-        for name in
-            ["placement", "migration", "kvcore", "kvapi", "storage", "kvnode", "loadgen", "kvctl"]
-        {
+        for name in [
+            "placement",
+            "migration",
+            "kvcore",
+            "kvapi",
+            "storage",
+            "kvnode",
+            "loadgen",
+            "studies",
+            "kvctl",
+        ] {
             visit(&root().join(name).join("src"), &["rs"], &mut |path, text| {
                 if text.contains("bincode::") {
                     users.push(path.to_path_buf());
@@ -186,6 +197,7 @@ mod tests {
             "storage",
             "kvnode",
             "loadgen",
+            "studies",
             "kvctl",
             "integration-tests",
         ];

@@ -1,7 +1,6 @@
-//! The operator's program as a library: `main.rs` runs it, and the program `bench` shares its load generator
-//! and its charts.
+//! The command-line client. It parses arguments, calls the library crates and prints the results.
 //!
-//! Data goes to stdout, everything else to stderr; the exit code says what kind of end it was.
+//! Data goes to stdout and everything else to stderr. The exit code identifies the kind of failure.
 
 mod backups;
 mod bulk;
@@ -21,7 +20,6 @@ mod probe;
 mod progress;
 #[cfg(test)]
 mod reference;
-mod simulate;
 mod survey;
 mod terminal;
 
@@ -31,7 +29,6 @@ use clap::Parser;
 
 use crate::cli::Cli;
 use crate::exit::{Exit, Failure};
-pub use crate::simulate::{chart, html, study};
 
 /// Runs the command that this process was started with.
 pub fn main() -> ExitCode {

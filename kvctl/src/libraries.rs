@@ -1,6 +1,28 @@
-//! Connects the library crates to the command line: their errors become a [`Failure`].
+//! Connects the library crates to the command line. Their errors become a [`Failure`], and their
+//! notes and progress go to stderr.
 
 use crate::exit::{Exit, Failure};
+use crate::progress::Progress;
+
+/// Reports notes and progress on stderr.
+#[derive(Debug)]
+pub struct Stderr;
+
+impl studies::Observer for Stderr {
+    fn start(&self, total: studies::Total, what: &'static str) -> studies::Counter {
+        let progress = match total {
+            studies::Total::Items(items) => Progress::quiet(items, what),
+            studies::Total::Bytes(bytes) => Progress::of_bytes(Some(bytes), what),
+        };
+        Box::new(move |done| progress.add(done))
+    }
+}
+
+impl From<studies::Error> for Failure {
+    fn from(error: studies::Error) -> Self {
+        Self::usage(error.to_string())
+    }
+}
 
 impl From<loadgen::Error> for Failure {
     fn from(error: loadgen::Error) -> Self {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use kvctl::study::in_bytes;
+use studies::in_bytes;
 
 use super::Run;
 use super::bulk::{self, Action, DiskFull};

@@ -1,8 +1,8 @@
 //! The case `gets`: the cost of a uniformly random get before and after the data grows tenfold.
 
 use anyhow::{Result, ensure};
-use kvctl::study::in_bytes;
 use loadgen::{Schedule, UNFINISHED};
+use studies::in_bytes;
 
 use super::Run;
 use super::bulk::Action;

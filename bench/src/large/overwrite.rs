@@ -4,8 +4,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use kvctl::study::in_bytes;
 use loadgen::Write;
+use studies::in_bytes;
 
 use super::bulk::Action;
 use super::observe::terms;

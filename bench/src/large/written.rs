@@ -1,8 +1,8 @@
 //! The case `written`: the write amplification of new, incompressible 16 KiB values.
 
 use anyhow::{Result, ensure};
-use kvctl::study::in_bytes;
 use loadgen::Schedule;
+use studies::in_bytes;
 
 use super::{FIXED_MEMORY, Run};
 use crate::cluster::Cluster;

@@ -1,8 +1,8 @@
 //! The section on nodes that join, leave and fail.
 
-use kvctl::chart::{self, Axis, Plot, Series};
-use kvctl::study::{Cell, Sheet, Study, in_bytes};
 use loadgen::Moment;
+use studies::chart::{self, Axis, Plot, Series};
+use studies::{Cell, Sheet, Study, in_bytes};
 
 use super::micros;
 use crate::results::{Change, Results};

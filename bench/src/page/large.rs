@@ -1,7 +1,7 @@
 //! The section on more data than memory: each figure beside its bar.
 
 use clap::ValueEnum;
-use kvctl::study::{Cell, Sheet, Study};
+use studies::{Cell, Sheet, Study};
 
 use crate::cluster::System;
 use crate::results::{Case, Figure, Results};

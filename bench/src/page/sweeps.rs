@@ -1,7 +1,7 @@
 //! The sections in which one thing varies.
 
-use kvctl::chart::{self, Axis, Plot, Series, Show};
-use kvctl::study::{Cell, Sheet, Study, in_bytes};
+use studies::chart::{self, Axis, Plot, Series, Show};
+use studies::{Cell, Sheet, Study, in_bytes};
 
 use super::{micros, samples, thousands};
 use crate::cluster::System;

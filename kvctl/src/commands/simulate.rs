@@ -1,16 +1,21 @@
 //! `kvctl simulate`: what placement does to a load, without a cluster or with the live one's numbers.
 
+mod args;
+mod live;
+mod print;
+
 use std::path::PathBuf;
 
 use clap::Parser;
+use studies::{Study, balance, cache, change, hot_key, html, strategies};
 use tokio::sync::oneshot;
 
 use crate::exit::{Exit, Failure};
-use crate::globals::{Form, Globals};
+use crate::globals::Globals;
 use crate::interrupts::unless_interrupted;
+use crate::libraries::Stderr;
 use crate::output;
-use crate::simulate::study::{self, Study};
-use crate::simulate::{balance, cache, change, hot_key, html, strategies};
+use args::{BalanceArgs, CacheArgs, ChangeArgs, HotKeyArgs, StrategiesArgs};
 
 /// Arguments of `simulate`.
 #[derive(Clone, Debug, clap::Args)]
@@ -25,15 +30,15 @@ pub struct Args {
 #[derive(Clone, Debug, clap::Subcommand)]
 enum Command {
     /// Measure load balance at 1, 2, 4, ... vnodes per node.
-    Balance(Box<balance::Args>),
+    Balance(Box<BalanceArgs>),
     /// Measure the data moved by a join, drain, failure, zone loss or reweight.
-    Change(Box<change::Args>),
+    Change(Box<ChangeArgs>),
     /// Compare the ring with other placement strategies.
-    Strategies(Box<strategies::Args>),
+    Strategies(Box<StrategiesArgs>),
     /// Measure the load caused by one hot key.
-    HotKey(Box<hot_key::Args>),
+    HotKey(Box<HotKeyArgs>),
     /// Measure the hit ratio of a cache fleet when a server joins or leaves.
-    Cache(Box<cache::Args>),
+    Cache(Box<CacheArgs>),
     /// Run all simulations and write an HTML report.
     Report(ReportArgs),
 }
@@ -65,28 +70,29 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let (sender, ended) = oneshot::channel();
     let globals = globals.clone();
     // Nobody waits for this thread: after an interrupt it works until the program ends.
-    std::thread::spawn(move || sender.send(simulate(&globals, &args)));
+    std::thread::spawn(move || sender.send(simulate(&globals, args)));
     let failed = |_| Failure::new(Exit::CheckFailed, "the simulation failed");
     let simulated = async { ended.await.map_err(failed)? };
     unless_interrupted(simulated, || Failure::interrupted("the simulation produced no result"))
         .await
 }
 
-fn simulate(globals: &Globals, args: &Args) -> Result<(), Failure> {
-    let study = match &args.command {
-        Command::Balance(args) => balance::study(globals, args)?,
-        Command::Change(args) => change::study(globals, args)?,
-        Command::Strategies(args) => strategies::study(args)?,
-        Command::HotKey(args) => hot_key::study(globals, args)?,
-        Command::Cache(args) => cache::study(args)?,
-        Command::Report(args) => return report(globals, args),
-    };
-    let sheet = args.sheet.as_deref();
-    match globals.form {
-        Form::Table | Form::Wide => study::print_tables(globals, &study, sheet),
-        Form::Json => study::print_json(&study),
-        Form::Csv => study::print_csv(&study, sheet),
+fn simulate(globals: &Globals, Args { sheet, command }: Args) -> Result<(), Failure> {
+    if let Command::Report(args) = &command {
+        return report(globals, args);
     }
+    print::print(globals, &study(globals, command)?, sheet.as_deref())
+}
+
+fn study(globals: &Globals, command: Command) -> Result<Study, Failure> {
+    Ok(match command {
+        Command::Balance(args) => balance::study(&args.options(globals)?, &Stderr)?,
+        Command::Change(args) => change::study(&args.options(globals)?, &Stderr)?,
+        Command::Strategies(args) => strategies::study(&args.options(), &Stderr)?,
+        Command::HotKey(args) => hot_key::study(&args.options(globals)?, &Stderr)?,
+        Command::Cache(args) => cache::study(&args.options(), &Stderr)?,
+        Command::Report(_) => return Err(Failure::usage("a report cannot include another report")),
+    })
 }
 
 /// The subcommands of the report, as they would be typed.
@@ -130,14 +136,7 @@ fn run_line(globals: &Globals, line: &str) -> Result<Study, Failure> {
     let typed = Typed::try_parse_from(line.split_whitespace());
     let typed = typed.map_err(|error| Failure::usage(crate::input::one_line(&error)))?;
     output::note(&format!("simulate {line}"));
-    let mut study = match &typed.command {
-        Command::Balance(args) => balance::study(globals, args),
-        Command::Change(args) => change::study(globals, args),
-        Command::Strategies(args) => strategies::study(args),
-        Command::HotKey(args) => hot_key::study(globals, args),
-        Command::Cache(args) => cache::study(args),
-        Command::Report(_) => Err(Failure::usage("a report cannot include another report")),
-    }?;
+    let mut study = study(globals, typed.command)?;
     study.settings["command"] = format!("kvctl simulate {line}").into();
     Ok(study)
 }

@@ -1,4 +1,4 @@
-//! `simulate strategies`: the ring beside other ways to place keys, one copy of each.
+//! Compares the ring with other placement strategies, at one replica per key.
 
 use placement::simulate::strategy::{Comparison, Placer, Shares, Strategy};
 use placement::simulate::{FleetSpec, Measure, RingRules, Spread, theory};
@@ -8,34 +8,27 @@ use serde_json::json;
 use super::chart::{self, Bar};
 use super::latency;
 use super::replay::Replay;
-use super::settings::{WorkloadArgs, refused};
+use super::scenario::Workload;
 use super::study::{Cell, Sheet, Study};
-use crate::exit::Failure;
-use crate::input::parse_amount;
+use crate::{Error, Observer, invalid};
 
-/// Arguments of `simulate strategies`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Args {
-    /// Number of equally weighted nodes before one is added or removed.
-    #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u32).range(2..=4095))]
+/// Options of the study.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Number of equally weighted nodes before one is added or removed; at least 2.
     pub nodes: u32,
-    /// Index of the node to remove, starting at 1 [default: the middle node].
-    #[arg(long)]
+    /// Index of the node to remove, starting at 1; by default, the middle node.
     pub remove: Option<u32>,
-    /// Comma-separated weights, one per node, to test whether each strategy honours weights.
-    #[arg(long, value_delimiter = ',', default_value = "1,2,4")]
+    /// One weight per node, to test whether each strategy honours weights.
     pub weights: Vec<u32>,
     /// Number of partitions in the rings and the fixed table.
-    #[arg(long, default_value_t = 4096)]
     pub partitions: u32,
     /// Vnodes per unit of weight on the random ring.
-    #[arg(long, default_value_t = 128)]
     pub vnodes: u32,
-    /// Total data size, such as 24TiB, to estimate how much data moves.
-    #[arg(long, value_parser = parse_amount)]
+    /// Total data size in bytes, to estimate how much data moves.
     pub data: Option<u64>,
-    #[command(flatten)]
-    pub workload: WorkloadArgs,
+    /// The keys to place.
+    pub workload: Workload,
 }
 
 /// What one strategy did.
@@ -58,53 +51,54 @@ struct Moved {
 }
 
 /// Compares all strategies.
-pub fn study(args: &Args) -> Result<Study, Failure> {
-    let bits = PartitionBits::from_count(args.partitions).map_err(refused)?;
+pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error> {
+    let bits = PartitionBits::from_count(options.partitions).map_err(invalid)?;
     let rules = RingRules {
         partition_bits: bits,
-        replication_factor: ReplicationFactor::new(1).map_err(refused)?,
+        replication_factor: ReplicationFactor::new(1).map_err(invalid)?,
         policy: TokenPolicy::Balanced,
-        vnodes_per_node: args.vnodes,
+        vnodes_per_node: options.vnodes,
     };
-    let replay = args.workload.replay()?;
-    let nodes = list(&FleetSpec::equal(args.nodes, 1, args.workload.seed))?;
-    let weighted_nodes = u32::try_from(args.weights.len()).unwrap_or(u32::MAX);
+    let replay = options.workload.replay()?;
+    let nodes = list(&FleetSpec::equal(options.nodes, 1, options.workload.seed))?;
+    let weighted_nodes = u32::try_from(options.weights.len()).unwrap_or(u32::MAX);
     let weighted = FleetSpec {
         nodes: weighted_nodes,
         zones: 1,
-        weights: args.weights.clone(),
-        seed: args.workload.seed,
+        weights: options.weights.clone(),
+        seed: options.workload.seed,
     };
     let bench = Bench {
-        place: place(args)?,
-        newcomer: FleetSpec::equal(1, 1, args.workload.seed)
-            .node(args.nodes, 0, 1)
-            .map_err(refused)?,
+        removed: removed_index(options)?,
+        newcomer: FleetSpec::equal(1, 1, options.workload.seed)
+            .node(options.nodes, 0, 1)
+            .map_err(invalid)?,
         nodes,
         weighted: list(&weighted)?,
         rules,
         replay,
-        hashes: latency::hashes(args.workload.seed),
+        observer,
+        hashes: latency::hashes(options.workload.seed),
     };
-    let outcomes: Result<Vec<Outcome>, Failure> =
+    let outcomes: Result<Vec<Outcome>, Error> =
         Strategy::ALL.into_iter().map(|strategy| bench.measure(strategy)).collect();
     let outcomes = outcomes?;
     Ok(Study {
         name: "strategies",
-        title: format!("Placement strategies, {} to {} nodes", args.nodes, args.nodes + 1),
+        title: format!("Placement strategies, {} to {} nodes", options.nodes, options.nodes + 1),
         lead: LEAD.to_owned(),
         settings: json!({
-            "nodes": args.nodes, "removed": bench.place + 1, "weights": args.weights,
-            "partitions": args.partitions, "vnodes": args.vnodes, "replication_factor": 1,
-            "data_bytes": args.data, "workload": args.workload.record(),
+            "nodes": options.nodes, "removed": bench.removed + 1, "weights": options.weights,
+            "partitions": options.partitions, "vnodes": options.vnodes, "replication_factor": 1,
+            "data_bytes": options.data, "workload": options.workload.record(),
         }),
         sheets: vec![
             overview(&outcomes),
-            movement(args, &outcomes),
-            weights_sheet(&args.weights, &outcomes),
+            movement(options, &outcomes),
+            weights_sheet(&options.weights, &outcomes),
         ],
-        charts: charts(args, &outcomes),
-        notes: remarks(args, &outcomes),
+        charts: charts(options, &outcomes),
+        notes: findings(options, &outcomes),
     })
 }
 
@@ -113,45 +107,43 @@ const LEAD: &str = "Each key has one replica, and all nodes have the same weight
     the fraction that moves needlessly between nodes that stay. The tick marks the expected \
     value.";
 
-fn place(args: &Args) -> Result<u32, Failure> {
-    let number = args.remove.unwrap_or(args.nodes / 2);
-    if (1..=args.nodes).contains(&number) {
+fn removed_index(options: &Options) -> Result<u32, Error> {
+    let number = options.remove.unwrap_or(options.nodes / 2);
+    if (1..=options.nodes).contains(&number) {
         return Ok(number - 1);
     }
-    Err(Failure::usage(format!(
-        "invalid --remove {number}: expected an index from 1 to {}",
-        args.nodes
-    )))
+    Err(Error(format!("invalid --remove {number}: expected an index from 1 to {}", options.nodes)))
 }
 
 /// The nodes in the order of their numbers, not of their identities.
-fn list(spec: &FleetSpec) -> Result<Vec<NodeSpec>, Failure> {
-    let mut nodes = spec.topology().map_err(refused)?.nodes().to_vec();
+fn list(spec: &FleetSpec) -> Result<Vec<NodeSpec>, Error> {
+    let mut nodes = spec.topology().map_err(invalid)?.nodes().to_vec();
     nodes.sort_by_cached_key(|node| super::balance::by_number(node.name.as_str()));
     Ok(nodes)
 }
 
 /// What all strategies are measured with.
-struct Bench {
+struct Bench<'a> {
     nodes: Vec<NodeSpec>,
     newcomer: NodeSpec,
-    /// The place of the node that goes.
-    place: u32,
+    /// The index of the node that is removed.
+    removed: u32,
     weighted: Vec<NodeSpec>,
     rules: RingRules,
     replay: Replay,
     hashes: Vec<u64>,
+    observer: &'a dyn Observer,
 }
 
-impl Bench {
-    fn measure(&self, strategy: Strategy) -> Result<Outcome, Failure> {
+impl Bench<'_> {
+    fn measure(&self, strategy: Strategy) -> Result<Outcome, Error> {
         let rules = &self.rules;
-        let placer = Placer::new(strategy, &self.nodes, rules).map_err(refused)?;
+        let placer = Placer::new(strategy, &self.nodes, rules).map_err(invalid)?;
         let mut grown = self.nodes.clone();
         grown.push(self.newcomer.clone());
-        let grown = placer.grown(&grown, rules).map_err(refused)?;
+        let grown = placer.grown(&grown, rules).map_err(invalid)?;
         let comparison = Comparison::new(&placer, &grown, self.newcomer.id);
-        let comparison = self.replay.run("placed", &comparison)?;
+        let comparison = self.replay.run("placed", &comparison, self.observer)?;
         let left = match strategy.refuses_removal() {
             Some(_) => None,
             None => Some(self.remove(&placer)?),
@@ -171,17 +163,17 @@ impl Bench {
         })
     }
 
-    fn remove(&self, placer: &Placer) -> Result<Moved, Failure> {
+    fn remove(&self, placer: &Placer) -> Result<Moved, Error> {
         let mut left = self.nodes.clone();
-        let gone = left.remove(self.place as usize);
-        let shrunk = placer.shrunk(&left, self.place, &self.rules).map_err(refused)?;
+        let gone = left.remove(self.removed as usize);
+        let shrunk = placer.shrunk(&left, self.removed, &self.rules).map_err(invalid)?;
         let comparison = Comparison::new(placer, &shrunk, gone.id);
-        Ok(moved(&self.replay.run("placed", &comparison)?))
+        Ok(moved(&self.replay.run("placed", &comparison, self.observer)?))
     }
 
-    fn weigh(&self, strategy: Strategy) -> Result<Vec<f64>, Failure> {
-        let placer = Placer::new(strategy, &self.weighted, &self.rules).map_err(refused)?;
-        let loads = self.replay.run("placed", &Shares::new(&placer))?.loads;
+    fn weigh(&self, strategy: Strategy) -> Result<Vec<f64>, Error> {
+        let placer = Placer::new(strategy, &self.weighted, &self.rules).map_err(invalid)?;
+        let loads = self.replay.run("placed", &Shares::new(&placer), self.observer)?.loads;
         let total: u64 = loads.iter().map(|load| load.keys).sum();
         Ok(loads.iter().map(|load| load.keys as f64 / total.max(1) as f64).collect())
     }
@@ -227,16 +219,16 @@ fn overview(outcomes: &[Outcome]) -> Sheet {
     sheet
 }
 
-fn movement(args: &Args, outcomes: &[Outcome]) -> Sheet {
+fn movement(options: &Options, outcomes: &[Outcome]) -> Sheet {
     let columns = ["strategy", "change", "moved", "expected", "between others", "moved data"];
     let mut sheet = Sheet::new("movement", &columns);
-    let data = |part: f64| match args.data {
+    let data = |part: f64| match options.data {
         Some(bytes) => Cell::Bytes((bytes as f64 * part) as u64),
         None => Cell::Missing,
     };
     for outcome in outcomes {
         let name = outcome.strategy.name();
-        let (on_join, on_removal) = expected(outcome.strategy, args.nodes);
+        let (on_join, on_removal) = expected(outcome.strategy, options.nodes);
         let mut row = |change: &str, moved: Option<Moved>, expected: f64| {
             let part = |value: fn(Moved) -> f64| {
                 moved.map_or(Cell::Missing, |moved| Cell::Percent(value(moved), 3))
@@ -284,21 +276,23 @@ fn weights_sheet(weights: &[u32], outcomes: &[Outcome]) -> Sheet {
     sheet
 }
 
-fn remarks(args: &Args, outcomes: &[Outcome]) -> Vec<String> {
+fn findings(options: &Options, outcomes: &[Outcome]) -> Vec<String> {
     let mut notes = Vec::new();
     for outcome in outcomes {
-        let refusals = [outcome.strategy.refuses_removal(), outcome.strategy.refuses_weights()];
-        notes.extend(refusals.into_iter().flatten().map(|reason| format!("unsupported: {reason}")));
+        let limitations = [outcome.strategy.refuses_removal(), outcome.strategy.refuses_weights()];
+        notes.extend(
+            limitations.into_iter().flatten().map(|reason| format!("unsupported: {reason}")),
+        );
     }
-    let (nodes, partitions) = (args.nodes, args.partitions);
+    let (nodes, partitions) = (options.nodes, options.partitions);
     let share = 1.0 / f64::from(nodes + 1);
-    let variation = theory::share_variation_cut(nodes + 1, args.vnodes, partitions);
+    let variation = theory::share_variation_cut(nodes + 1, options.vnodes, partitions);
     notes.push(format!(
         "an added node takes 1/{} = {:.3} % of the keys on average; with {} random vnodes and \
          {partitions} partitions, the standard deviation between rings is {:.3} %",
         nodes + 1,
         share * 100.0,
-        args.vnodes,
+        options.vnodes,
         variation * share * 100.0,
     ));
     if partitions < nodes {
@@ -310,13 +304,13 @@ fn remarks(args: &Args, outcomes: &[Outcome]) -> Vec<String> {
     notes
 }
 
-fn charts(args: &Args, outcomes: &[Outcome]) -> Vec<String> {
+fn charts(options: &Options, outcomes: &[Outcome]) -> Vec<String> {
     let percent: chart::Show = |part| format!("{:.2} %", part * 100.0);
     let bars = |value: fn(&Outcome) -> Result<f64, &'static str>, expect: fn((f64, f64)) -> f64| {
         let bar = |outcome: &Outcome| Bar {
             label: outcome.strategy.name().to_owned(),
             value: value(outcome),
-            expected: Some(expect(expected(outcome.strategy, args.nodes))),
+            expected: Some(expect(expected(outcome.strategy, options.nodes))),
             range: None,
             colour: 0,
         };

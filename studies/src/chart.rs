@@ -1,8 +1,7 @@
-//! Charts as SVG text, to stand inside the report, whose style sheet names the colours.
+//! Renders charts as inline SVG. The report's style sheet defines the colours.
 //!
-//! Lines, bars, columns and rings are all that the report needs; a drawing library would bring
-//! fonts and a canvas for it. Every mark carries its value as a title, which browsers show under
-//! the mouse.
+//! The report needs only lines, bars, columns and rings, which does not justify a plotting library
+//! with its fonts and canvas. Each mark has a `<title>` with its value, shown as a tooltip.
 
 use std::f64::consts::TAU;
 use std::fmt::Write;

@@ -1,103 +1,87 @@
-//! `simulate change`: what a join, drain, failure, zone loss or new weight moves, and who carries the
-//! load meanwhile.
+//! Measures the data that a join, drain, failure, zone loss or reweight moves, and the load on each
+//! node before, during and after the change.
 
 use std::collections::BTreeMap;
 
 use placement::simulate::change::{Change, Movement, Stage, Transition};
 use placement::simulate::proof::Proof;
 use placement::simulate::{Load, Measure, Spread};
-use placement::{NodeId, NodeName, NodeSpec, Ring, Weight, Zone};
+use placement::{NodeId, NodeSpec, Ring, Zone};
 use serde_json::json;
 
 use super::balance::by_number;
 use super::chart::{self, Circle};
 use super::replay::Sampled;
-use super::settings::{FleetArgs, LiveArgs, PolicyArgs, Scene, WorkloadArgs, refused};
+use super::scenario::{Policy, Scenario, Setup};
 use super::study::{Cell, Sheet, Study, in_bytes};
-use crate::exit::Failure;
-use crate::globals::Globals;
+use crate::{Error, Observer, invalid};
 
 /// Partitions and nodes up to which rings are drawn.
 const DRAWN_MAX: (u32, usize) = (128, 8);
 
-/// Arguments of `simulate change`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Args {
-    #[command(flatten)]
-    pub event: EventArgs,
-    /// Weight of the joining node.
-    #[arg(long, default_value_t = 1, requires = "join")]
-    pub weight: u32,
-    #[command(flatten)]
-    pub fleet: FleetArgs,
-    #[command(flatten)]
-    pub policy: PolicyArgs,
-    #[command(flatten)]
-    pub workload: WorkloadArgs,
-    #[command(flatten)]
-    pub live: LiveArgs,
+/// Options of the study.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The cluster and its load.
+    pub setup: Setup,
+    /// How the rings assign tokens.
+    pub policy: Policy,
+    /// The change to simulate.
+    pub event: Event,
     /// Number of sampled keys to check individually against the ring diff.
-    #[arg(long, default_value_t = 10_000)]
     pub proof_keys: u64,
 }
 
-/// What happens; one of them.
-#[derive(Clone, Debug, Default, clap::Args)]
-#[group(required = true, multiple = false)]
-pub struct EventArgs {
-    /// Add a node to this zone [default: the zone with the lowest total weight].
-    #[arg(long, value_name = "ZONE", num_args = 0..=1)]
-    pub join: Option<Option<Zone>>,
-    /// Drain this node.
-    #[arg(long, value_name = "NODE")]
-    pub drain: Option<NodeName>,
-    /// Fail this node.
-    #[arg(long, value_name = "NODE")]
-    pub fail: Option<NodeName>,
-    /// Fail all nodes in this zone.
-    #[arg(long, value_name = "ZONE")]
-    pub lose_zone: Option<Zone>,
-    /// Change the weight of a node.
-    #[arg(long, value_name = "NODE=WEIGHT", value_parser = parse_reweight)]
-    pub reweight: Option<(NodeName, Weight)>,
+/// The change to simulate.
+#[derive(Clone, Debug)]
+pub enum Event {
+    /// A generated node joins.
+    Join {
+        /// Its zone; by default, the zone with the lowest total weight.
+        zone: Option<Zone>,
+        /// Its weight.
+        weight: u32,
+    },
+    /// A change that names its node or zone.
+    Named(Change),
 }
 
 /// Makes the change.
-pub fn study(globals: &Globals, args: &Args) -> Result<Study, Failure> {
-    let scene = Scene::new(globals, &args.fleet, &args.policy, &args.workload, &args.live)?;
-    let change = change_of(args, &scene)?;
-    let before = scene.first_ring()?;
-    let transition = Transition::new(before, &scene.rules, &change).map_err(refused)?;
-    let keys = scene.replay.keys_about(&scene.loads);
-    let proof = Sampled::new(Proof::new(&transition), args.proof_keys, keys);
-    let proof = scene.replay.run("checked", &proof)?.tally;
-    let seen = Seen {
-        movement: transition.movement(&scene.loads),
-        before: transition.stage_before(&scene.loads),
-        at_once: transition.stage_at_once(&scene.loads),
-        after: transition.stage_after(&scene.loads),
+pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error> {
+    let scenario = Scenario::new(&options.setup, options.policy, observer)?;
+    let change = change_of(options, &scenario)?;
+    let before = scenario.first_ring()?;
+    let transition = Transition::new(before, &scenario.rules, &change).map_err(invalid)?;
+    let keys = scenario.replay.keys_about(&scenario.loads);
+    let proof = Sampled::new(Proof::new(&transition), options.proof_keys, keys);
+    let proof = scenario.replay.run("checked", &proof, observer)?.tally;
+    let outcome = Outcome {
+        movement: transition.movement(&scenario.loads),
+        before: transition.stage_before(&scenario.loads),
+        before_repair: transition.stage_at_once(&scenario.loads),
+        after: transition.stage_after(&scenario.loads),
         transition: &transition,
     };
-    let mut settings = scene.settings.clone();
+    let mut settings = scenario.settings.clone();
     settings["change"] = json!(title(&change));
-    settings["policy"] = json!(scene.rules.policy);
-    settings["vnodes"] = json!(scene.rules.vnodes_per_node);
-    let mut notes = scene.notes.clone();
-    notes.extend(seen.remarks(&proof));
+    settings["policy"] = json!(scenario.rules.policy);
+    settings["vnodes"] = json!(scenario.rules.vnodes_per_node);
+    let mut notes = scenario.notes.clone();
+    notes.extend(outcome.findings(&proof));
     Ok(Study {
         name: "change",
-        title: format!("{} nodes: {}", scene.nodes.len(), title(&change)),
+        title: format!("{} nodes: {}", scenario.nodes.len(), title(&change)),
         lead: LEAD.to_owned(),
         settings,
         sheets: vec![
-            seen.movement_sheet(),
-            seen.stages_sheet(),
-            seen.spread_sheet(),
-            seen.zones_sheet(),
+            outcome.movement_sheet(),
+            outcome.stages_sheet(),
+            outcome.spread_sheet(),
+            outcome.zones_sheet(),
             proof_sheet(&proof),
-            seen.nodes_sheet(),
+            outcome.nodes_sheet(),
         ],
-        charts: seen.charts(),
+        charts: outcome.charts(),
         notes,
     })
 }
@@ -119,29 +103,24 @@ fn title(change: &Change) -> String {
     }
 }
 
-fn change_of(args: &Args, scene: &Scene) -> Result<Change, Failure> {
-    let event = args.event.clone();
-    Ok(match event {
-        EventArgs { join: Some(zone), .. } => {
-            let zone = zone.or_else(|| scene.lightest_zone());
-            let zone = zone.ok_or_else(|| Failure::usage("no node is eligible to own data"))?;
-            Change::Join(NodeSpec { zone, ..newcomer(args, scene)? })
+fn change_of(options: &Options, scenario: &Scenario) -> Result<Change, Error> {
+    match options.event.clone() {
+        Event::Join { zone, weight } => {
+            let zone = zone.or_else(|| scenario.lightest_zone());
+            let zone = zone.ok_or_else(|| Error("no node is eligible to own data".to_owned()))?;
+            Ok(Change::Join(NodeSpec { zone, ..newcomer(options, scenario, weight)? }))
         }
-        EventArgs { drain: Some(name), .. } => Change::Drain(name),
-        EventArgs { fail: Some(name), .. } => Change::Fail(name),
-        EventArgs { lose_zone: Some(zone), .. } => Change::LoseZone(zone),
-        EventArgs { reweight: Some((name, weight)), .. } => Change::Reweight(name, weight),
-        EventArgs { .. } => return Err(Failure::usage("specify a change, such as --join")),
-    })
+        Event::Named(change) => Ok(change),
+    }
 }
 
 /// The made-up node with the first number that no node is named by.
-fn newcomer(args: &Args, scene: &Scene) -> Result<NodeSpec, Failure> {
-    let spec = args.fleet.spec(args.workload.seed);
-    let members = scene.nodes.nodes();
+fn newcomer(options: &Options, scenario: &Scenario, weight: u32) -> Result<NodeSpec, Error> {
+    let spec = options.setup.fleet.spec(options.setup.workload.seed);
+    let members = scenario.nodes.nodes();
     let mut index = u32::try_from(members.len()).unwrap_or(u32::MAX);
     loop {
-        let node = spec.node(index, 0, args.weight).map_err(refused)?;
+        let node = spec.node(index, 0, weight).map_err(invalid)?;
         if !members.iter().any(|member| member.name == node.name) {
             return Ok(node);
         }
@@ -150,15 +129,15 @@ fn newcomer(args: &Args, scene: &Scene) -> Result<NodeSpec, Failure> {
 }
 
 /// All that is shown of a change.
-struct Seen<'a> {
+struct Outcome<'a> {
     transition: &'a Transition,
     movement: Movement,
     before: Stage,
-    at_once: Stage,
+    before_repair: Stage,
     after: Stage,
 }
 
-impl Seen<'_> {
+impl Outcome<'_> {
     fn partitions(&self) -> f64 {
         f64::from(self.transition.before.partition_bits().count())
     }
@@ -197,7 +176,7 @@ impl Seen<'_> {
         let Transition { before, after, .. } = self.transition;
         [
             ("before", &self.before, before),
-            ("at once", &self.at_once, before),
+            ("at once", &self.before_repair, before),
             ("after", &self.after, after),
         ]
     }
@@ -299,7 +278,7 @@ impl Seen<'_> {
                 Cell::text(node.zone.as_str()),
                 Cell::Count(node.weight.get().into()),
                 Cell::Count(keys(&self.before)),
-                Cell::Count(keys(&self.at_once)),
+                Cell::Count(keys(&self.before_repair)),
                 Cell::Count(keys(&self.after)),
                 Cell::Bytes(bytes(&self.before.copies)),
                 Cell::Bytes(bytes(&self.after.copies)),
@@ -307,11 +286,11 @@ impl Seen<'_> {
                 Cell::Bytes(bytes(&self.movement.targets)),
             ]);
         }
-        sheet.rows.sort_by_cached_key(|row| by_number(&row[0].for_people()));
+        sheet.rows.sort_by_cached_key(|row| by_number(&row[0].display()));
         sheet
     }
 
-    fn remarks(&self, proof: &Proof<'_>) -> Vec<String> {
+    fn findings(&self, proof: &Proof<'_>) -> Vec<String> {
         let diff = &self.transition.diff;
         let mut notes = vec![
             format!(
@@ -346,8 +325,8 @@ impl Seen<'_> {
             notes.push(format!(
                 "until the replicas are rebuilt, the hardest-hit survivor serves {:.2} times \
                  its previous requests as a primary; {} partitions have no majority",
-                growth(&self.at_once),
-                self.at_once.without_majority,
+                growth(&self.before_repair),
+                self.before_repair.without_majority,
             ));
         }
         if self.movement.without_source > 0 {
@@ -367,8 +346,11 @@ impl Seen<'_> {
 
     fn charts(&self) -> Vec<String> {
         let Transition { before, after, dead, .. } = self.transition;
-        let (then, name) =
-            if dead.is_empty() { (&self.after, "after") } else { (&self.at_once, "before repair") };
+        let (then, name) = if dead.is_empty() {
+            (&self.after, "after")
+        } else {
+            (&self.before_repair, "before repair")
+        };
         let nodes: BTreeMap<NodeId, &NodeSpec> =
             before.nodes().iter().chain(after.nodes()).map(|node| (node.id, node)).collect();
         let total: u64 = self.before.primaries.values().map(|load| load.millirequests).sum();
@@ -433,11 +415,4 @@ fn proof_sheet(proof: &Proof<'_>) -> Sheet {
     let counts = [proof.keys, proof.moved, proof.moved_outside, proof.stayed_inside];
     sheet.row(counts.map(Cell::Count));
     sheet
-}
-
-fn parse_reweight(text: &str) -> Result<(NodeName, Weight), String> {
-    let (name, weight) = text.split_once('=').ok_or("expected NODE=WEIGHT")?;
-    let name = NodeName::parse(name).map_err(|error| error.to_string())?;
-    let weight = weight.parse().map_err(|_| "the weight must be an integer".to_owned())?;
-    Ok((name, Weight::new(weight).map_err(|error| error.to_string())?))
 }

@@ -1,4 +1,4 @@
-//! `simulate balance`: how even rings are at 1, 2, 4, ... vnodes, and where more stop paying.
+//! Measures the balance of rings at 1, 2, 4, ... vnodes, and finds where more vnodes stop helping.
 
 use placement::simulate::sweep::{self, SweepPoint};
 use placement::simulate::{Measure, RingRules, Spread, loads_of, theory};
@@ -7,70 +7,60 @@ use serde_json::json;
 
 use super::chart::{self, Axis, Series};
 use super::latency;
-use super::settings::{FleetArgs, LiveArgs, PolicyArg, PolicyArgs, Scene, WorkloadArgs, refused};
+use super::scenario::{Policy, Scenario, Setup};
 use super::study::{Cell, Sheet, Study, in_bytes};
-use crate::exit::Failure;
-use crate::globals::Globals;
-use crate::progress::Progress;
+use crate::{Error, Observer, Total, invalid};
 
-/// Arguments of `simulate balance`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Args {
-    #[command(flatten)]
-    pub fleet: FleetArgs,
-    #[command(flatten)]
-    pub workload: WorkloadArgs,
-    #[command(flatten)]
-    pub live: LiveArgs,
-    /// Maximum vnodes per unit of weight; the sweep doubles from 1 up to this number.
-    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=65536))]
+/// Options of the study.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The cluster and its load.
+    pub setup: Setup,
+    /// Maximum vnodes per unit of weight.
     pub vnodes_max: u32,
-    /// Number of random rings to average over.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    /// Number of random rings to average over; at least 1.
     pub rings: u32,
-    /// Minimum relative drop in overload (max/mean - 1) for a doubling of vnodes to count as an
-    /// improvement.
-    #[arg(long, default_value_t = 0.1, value_parser = parse_part)]
+    /// Minimum relative drop in overload for a doubling of vnodes to count as an improvement.
     pub gain: f64,
 }
 
 /// Sweeps the number of vnodes.
-pub fn study(globals: &Globals, args: &Args) -> Result<Study, Failure> {
-    let policy = PolicyArgs { policy: PolicyArg::Balanced, vnodes: 1 };
-    let scene = Scene::new(globals, &args.fleet, &policy, &args.workload, &args.live)?;
-    let draws = draws(args, &scene)?;
-    let hashes = latency::hashes(args.workload.seed);
+pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error> {
+    let scenario = Scenario::new(&options.setup, Policy::BALANCED, observer)?;
+    let draws = draws(options, &scenario)?;
+    let hashes = latency::hashes(options.setup.workload.seed);
     let mut points = Vec::new();
     let doublings = (0..32).map(|power| 1_u32 << power);
-    let random = doublings.take_while(|vnodes| *vnodes <= args.vnodes_max);
+    let random = doublings.take_while(|vnodes| *vnodes <= options.vnodes_max);
     let policies = random.map(|vnodes| (TokenPolicy::Random, vnodes));
     let policies: Vec<_> = policies.chain([(TokenPolicy::Balanced, 1)]).collect();
-    let progress = Progress::quiet(policies.len(), "ring configurations measured");
+    let progress =
+        observer.start(Total::Items(policies.len() as u64), "ring configurations measured");
     for (policy, vnodes_per_node) in policies {
-        let rules = RingRules { policy, vnodes_per_node, ..scene.rules };
-        let point = sweep::measure(rules, &draws, &scene.loads).map_err(refused)?;
-        let ring = rules.ring(draws[0].clone(), None).map_err(refused)?;
+        let rules = RingRules { policy, vnodes_per_node, ..scenario.rules };
+        let point = sweep::measure(rules, &draws, &scenario.loads).map_err(invalid)?;
+        let ring = rules.ring(draws[0].clone(), None).map_err(invalid)?;
         points.push((point, lookup(&ring, &hashes)));
-        progress.set(points.len());
+        progress(1);
     }
-    progress.end();
-    let balanced = scene.rules.ring(draws[0].clone(), None).map_err(refused)?;
-    let mut settings = scene.settings.clone();
+    drop(progress);
+    let balanced = scenario.rules.ring(draws[0].clone(), None).map_err(invalid)?;
+    let mut settings = scenario.settings.clone();
     settings["rings"] = json!(draws.len());
-    settings["gain"] = json!(args.gain);
-    let mut notes = scene.notes.clone();
-    notes.extend(remarks(args, &scene, &points));
+    settings["gain"] = json!(options.gain);
+    let mut notes = scenario.notes.clone();
+    notes.extend(findings(options, &scenario, &points));
     Ok(Study {
         name: "balance",
-        title: format!("Balance by vnode count, {} nodes", scene.nodes.len()),
+        title: format!("Balance by vnode count, {} nodes", scenario.nodes.len()),
         lead: LEAD.to_owned(),
         settings,
         sheets: vec![
-            sweep_sheet(&scene, &points),
+            sweep_sheet(&scenario, &points),
             measures_sheet(&points),
-            nodes_sheet(&balanced, &scene),
+            nodes_sheet(&balanced, &scenario),
         ],
-        charts: charts(&scene, &points),
+        charts: charts(&scenario, &points),
         notes,
     })
 }
@@ -81,12 +71,13 @@ const LEAD: &str = "The load of the busiest node relative to the mean, for prima
     closed-form mean over all rings, not a bound.";
 
 /// Node sets that differ in identities alone; a live cluster has its one.
-fn draws(args: &Args, scene: &Scene) -> Result<Vec<Topology>, Failure> {
-    if scene.ring.is_some() {
-        return Ok(vec![scene.nodes.clone()]);
+fn draws(options: &Options, scenario: &Scenario) -> Result<Vec<Topology>, Error> {
+    if scenario.ring.is_some() {
+        return Ok(vec![scenario.nodes.clone()]);
     }
-    let seeds = (0..u64::from(args.rings)).map(|draw| args.workload.seed.wrapping_add(draw));
-    seeds.map(|seed| args.fleet.spec(seed).topology().map_err(refused)).collect()
+    let seeds =
+        (0..u64::from(options.rings)).map(|draw| options.setup.workload.seed.wrapping_add(draw));
+    seeds.map(|seed| options.setup.fleet.spec(seed).topology().map_err(invalid)).collect()
 }
 
 fn lookup(ring: &Ring, hashes: &[u64]) -> f64 {
@@ -95,13 +86,13 @@ fn lookup(ring: &Ring, hashes: &[u64]) -> f64 {
 }
 
 /// The closed form, where it applies: random tokens, equal weights.
-fn expected(scene: &Scene, point: &SweepPoint) -> Option<f64> {
-    let nodes = scene.nodes.nodes();
+fn expected(scenario: &Scenario, point: &SweepPoint) -> Option<f64> {
+    let nodes = scenario.nodes.nodes();
     let is_equal = nodes.iter().all(|node| node.weight == nodes[0].weight);
     let is_random = point.policy == TokenPolicy::Random;
     let count = u32::try_from(nodes.len()).ok()?;
     let tokens = point.vnodes.checked_mul(nodes[0].weight.get())?;
-    let partitions = scene.rules.partition_bits.count();
+    let partitions = scenario.rules.partition_bits.count();
     (is_equal && is_random).then(|| theory::share_variation_cut(count, tokens, partitions))
 }
 
@@ -119,7 +110,7 @@ fn policy_cell(policy: TokenPolicy) -> Cell {
     })
 }
 
-fn sweep_sheet(scene: &Scene, points: &[(SweepPoint, f64)]) -> Sheet {
+fn sweep_sheet(scenario: &Scenario, points: &[(SweepPoint, f64)]) -> Sheet {
     let columns = [
         "policy",
         "vnodes",
@@ -135,7 +126,7 @@ fn sweep_sheet(scene: &Scene, points: &[(SweepPoint, f64)]) -> Sheet {
     ];
     let mut sheet = Sheet::new("vnodes", &columns);
     for (point, nanoseconds) in points {
-        let expected = expected(scene, point).map_or(Cell::Missing, |cv| Cell::Number(cv, 4));
+        let expected = expected(scenario, point).map_or(Cell::Missing, |cv| Cell::Number(cv, 4));
         sheet.row([
             policy_cell(point.policy),
             vnodes_cell(point),
@@ -176,7 +167,7 @@ fn measures_sheet(points: &[(SweepPoint, f64)]) -> Sheet {
 }
 
 /// The share of each node on the balanced ring.
-fn nodes_sheet(ring: &Ring, scene: &Scene) -> Sheet {
+fn nodes_sheet(ring: &Ring, scenario: &Scenario) -> Sheet {
     let columns = [
         "node",
         "zone",
@@ -189,10 +180,10 @@ fn nodes_sheet(ring: &Ring, scene: &Scene) -> Sheet {
         "copy requests",
     ];
     let mut sheet = Sheet::new("nodes", &columns);
-    let sums = loads_of(ring, &scene.loads);
-    let total = scene.loads.total();
-    for (place, node) in ring.nodes().iter().enumerate() {
-        let shares = [sums.primaries[place], sums.copies[place]].map(|load| {
+    let sums = loads_of(ring, &scenario.loads);
+    let total = scenario.loads.total();
+    for (index, node) in ring.nodes().iter().enumerate() {
+        let shares = [sums.primaries[index], sums.copies[index]].map(|load| {
             Measure::ALL.map(|measure| {
                 let all = total.get(measure).max(1) as f64;
                 Cell::Percent(load.get(measure) as f64 / all, 3)
@@ -205,12 +196,12 @@ fn nodes_sheet(ring: &Ring, scene: &Scene) -> Sheet {
         ];
         sheet.row(head.into_iter().chain(shares.into_iter().flatten()));
     }
-    sheet.rows.sort_by_cached_key(|row| by_number(&row[0].for_people()));
+    sheet.rows.sort_by_cached_key(|row| by_number(&row[0].display()));
     sheet
 }
 
 /// n2 before n10.
-pub fn by_number(name: &str) -> (usize, String) {
+pub(crate) fn by_number(name: &str) -> (usize, String) {
     (name.len(), name.to_owned())
 }
 
@@ -219,13 +210,13 @@ fn pairs(points: &[(SweepPoint, f64)], value: fn(&SweepPoint) -> f64) -> Vec<(u3
     random.map(|(point, _)| (point.vnodes, value(point))).collect()
 }
 
-fn remarks(args: &Args, scene: &Scene, points: &[(SweepPoint, f64)]) -> Vec<String> {
-    let part = args.gain * 100.0;
+fn findings(options: &Options, scenario: &Scenario, points: &[(SweepPoint, f64)]) -> Vec<String> {
+    let part = options.gain * 100.0;
     let mut notes = Vec::new();
     let primaries: fn(&SweepPoint) -> f64 = |point| point.primaries[0].max_over_mean;
     let copies: fn(&SweepPoint) -> f64 = |point| point.copies[0].max_over_mean;
     for (what, value) in [("primaries", primaries), ("replicas", copies)] {
-        let found = sweep::diminishing_from(&pairs(points, value), args.gain);
+        let found = sweep::diminishing_from(&pairs(points, value), options.gain);
         notes.push(match found {
             Some(vnodes) => format!(
                 "{what}: beyond {vnodes} vnodes, doubling reduces the overload by less than \
@@ -234,19 +225,19 @@ fn remarks(args: &Args, scene: &Scene, points: &[(SweepPoint, f64)]) -> Vec<Stri
             None => format!(
                 "{what}: the last doubling, to {} vnodes, still improves balance; raise \
                  --vnodes-max to find the limit",
-                args.vnodes_max
+                options.vnodes_max
             ),
         });
     }
-    let (nodes, partitions) = (scene.nodes.len() as u32, scene.rules.partition_bits.count());
+    let (nodes, partitions) = (scenario.nodes.len() as u32, scenario.rules.partition_bits.count());
     let floor = theory::share_variation_floor(nodes, partitions);
-    if points.iter().any(|(point, _)| expected(scene, point).is_some()) {
+    if points.iter().any(|(point, _)| expected(scenario, point).is_some()) {
         notes.push(format!(
             "partitions are indivisible, so with any number of random tokens, {partitions} \
              partitions on {nodes} nodes have a CV of at least about sqrt((S-1)/Q) = {floor:.3}"
         ));
     }
-    let keys = scene.loads.total().keys / u64::from(nodes.max(1));
+    let keys = scenario.loads.total().keys / u64::from(nodes.max(1));
     if keys > 0 {
         notes.push(format!(
             "each node is the primary for about {keys} keys; sampling noise alone varies that \
@@ -270,7 +261,7 @@ fn remarks(args: &Args, scene: &Scene, points: &[(SweepPoint, f64)]) -> Vec<Stri
     notes
 }
 
-fn charts(scene: &Scene, points: &[(SweepPoint, f64)]) -> Vec<String> {
+fn charts(scenario: &Scenario, points: &[(SweepPoint, f64)]) -> Vec<String> {
     let line = |name: &str, is_dashed, value: &dyn Fn(&SweepPoint) -> Option<f64>| {
         let random = points.iter().filter(|(point, _)| point.policy == TokenPolicy::Random);
         let at = |(point, _): &(SweepPoint, f64)| Some((f64::from(point.vnodes), value(point)?));
@@ -285,7 +276,7 @@ fn charts(scene: &Scene, points: &[(SweepPoint, f64)]) -> Vec<String> {
     ];
     let variation = [
         line("measured", false, &|point| Some(point.primaries[0].variation)),
-        line("expected", true, &|point| expected(scene, point)),
+        line("expected", true, &|point| expected(scenario, point)),
     ];
     let name = "vnodes per unit of weight";
     let doubling = [Axis::Doubling; 2];
@@ -297,11 +288,4 @@ fn charts(scene: &Scene, points: &[(SweepPoint, f64)]) -> Vec<String> {
             format!("{y:.2}")
         }),
     ]
-}
-
-fn parse_part(text: &str) -> Result<f64, String> {
-    match text.parse::<f64>() {
-        Ok(part) if part > 0.0 && part < 1.0 => Ok(part),
-        _ => Err("expected a number between 0 and 1, exclusive".to_owned()),
-    }
 }

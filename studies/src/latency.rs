@@ -1,4 +1,4 @@
-//! How long a lookup takes here and now.
+//! Measures the time of a lookup on this machine.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Keys from a file of `key,bytes,qps`, in batches: the file may be larger than memory.
+//! Reads keys from a CSV file of `key,bytes,qps` in batches, because it may be larger than memory.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use csv::{ByteRecord, Reader, ReaderBuilder};
 use placement::key_hash;
 use placement::simulate::{Load, Sample};
 
-use crate::exit::Failure;
+use crate::Error;
 
 /// Lines that a thread takes at a time.
 const BATCH_LINES: usize = 4096;
@@ -35,9 +35,9 @@ struct Lines {
 
 impl KeyFile {
     /// Opens a file. A first line `key,bytes,qps` is a heading.
-    pub fn open(path: &Path) -> Result<Self, Failure> {
+    pub fn open(path: &Path) -> Result<Self, Error> {
         let name = path.display();
-        let failed = |error: std::io::Error| Failure::usage(format!("cannot read {name}: {error}"));
+        let failed = |error: std::io::Error| Error(format!("cannot read {name}: {error}"));
         let file = File::open(path).map_err(failed)?;
         let bytes = file.metadata().map_err(failed)?.len();
         let reader = ReaderBuilder::new().has_headers(false).flexible(true).from_reader(file);
@@ -50,37 +50,38 @@ impl KeyFile {
         self.bytes
     }
 
-    /// Hands out the samples of the next batch; how far in the file it ended, or None at its end.
-    pub fn visit_batch(&self, mut take: impl FnMut(&Sample)) -> Result<Option<u64>, Failure> {
+    /// Hands out the samples of the next batch; returns its length in bytes, or `None` at the end.
+    pub fn visit_batch(&self, mut take: impl FnMut(&Sample)) -> Result<Option<u64>, Error> {
         let mut records = Vec::with_capacity(BATCH_LINES);
-        let position = {
+        let bytes = {
             let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+            let start = lines.reader.position().byte();
             while records.len() < BATCH_LINES {
                 let mut record = ByteRecord::new();
                 match lines.reader.read_byte_record(&mut record) {
                     Ok(true) if is_heading(&record) => {}
                     Ok(true) => records.push(record),
                     Ok(false) => break,
-                    Err(error) => return Err(self.failure(&error.to_string())),
+                    Err(error) => return Err(self.error(&error.to_string())),
                 }
             }
             lines.found |= !records.is_empty();
             if !lines.found {
-                return Err(self.failure("the file contains no keys"));
+                return Err(self.error("the file contains no keys"));
             }
-            lines.reader.position().byte()
+            lines.reader.position().byte() - start
         };
         for record in &records {
             let line = line_of(record);
             let sample =
-                parse(record).map_err(|reason| self.failure(&format!("line {line}: {reason}")))?;
+                parse(record).map_err(|reason| self.error(&format!("line {line}: {reason}")))?;
             take(&sample);
         }
-        Ok((!records.is_empty()).then_some(position))
+        Ok((!records.is_empty()).then_some(bytes))
     }
 
-    fn failure(&self, reason: &str) -> Failure {
-        Failure::usage(format!("{}: {reason}", self.path.display()))
+    fn error(&self, reason: &str) -> Error {
+        Error(format!("{}: {reason}", self.path.display()))
     }
 }
 
@@ -99,8 +100,8 @@ fn parse(record: &ByteRecord) -> Result<Sample, String> {
             record.len()
         ));
     }
-    let number = |place: usize, name: &str| {
-        let text = String::from_utf8_lossy(&record[place]);
+    let number = |index: usize, name: &str| {
+        let text = String::from_utf8_lossy(&record[index]);
         match text.trim().parse::<f64>() {
             Ok(number) if (0.0..=NUMBER_MAX).contains(&number) => Ok(number),
             _ => Err(format!("invalid {name} {text:?}: expected a number from 0 to 10^12")),
@@ -115,23 +116,23 @@ fn parse(record: &ByteRecord) -> Result<Sample, String> {
 }
 
 /// Value sizes from a file with one number of bytes per line.
-pub fn read_sizes(path: &Path) -> Result<Vec<u64>, String> {
+pub fn read_sizes(path: &Path) -> Result<Vec<u64>, Error> {
     let name = path.display();
-    let text = std::fs::read_to_string(path).map_err(|error| format!("{name}: {error}"))?;
+    let text = std::fs::read_to_string(path).map_err(|error| Error(format!("{name}: {error}")))?;
     let lines = text.lines().filter(|line| !line.trim().is_empty()).take(SIZES_MAX);
     let sizes: Result<Vec<u64>, String> = lines
         .enumerate()
-        .map(|(place, line)| match line.trim().parse::<u64>() {
+        .map(|(index, line)| match line.trim().parse::<u64>() {
             Ok(bytes) if bytes as f64 <= NUMBER_MAX => Ok(bytes),
             _ => Err(format!(
                 "{name}: line {}: invalid size {line:?}: expected a number of bytes",
-                place + 1
+                index + 1
             )),
         })
         .collect();
     match sizes {
-        Ok(sizes) if sizes.is_empty() => Err(format!("{name} contains no sizes")),
-        other => other,
+        Ok(sizes) if sizes.is_empty() => Err(Error(format!("{name} contains no sizes"))),
+        other => other.map_err(Error),
     }
 }
 
@@ -139,7 +140,7 @@ pub fn read_sizes(path: &Path) -> Result<Vec<u64>, String> {
 mod tests {
     use super::*;
 
-    fn read(text: &[u8]) -> Result<Vec<Sample>, Failure> {
+    fn read(text: &[u8]) -> Result<Vec<Sample>, Error> {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), text).expect("written");
         let keys = KeyFile::open(file.path())?;
@@ -157,8 +158,8 @@ mod tests {
         assert_eq!(hashes, [key_hash(b"a"), key_hash(b"x,\ny"), key_hash(b"\xff\x01")]);
         assert_eq!(with[0].load, Load { keys: 1, bytes: 10, millirequests: 500 });
         for empty in [&b""[..], b"\n\n", b"key,bytes,qps\n"] {
-            let failure = read(empty).expect_err("nothing can be said of no keys");
-            assert!(failure.message.ends_with("the file contains no keys"), "{failure}");
+            let error = read(empty).expect_err("nothing can be said of no keys");
+            assert!(error.0.ends_with("the file contains no keys"), "{error}");
         }
     }
 
@@ -171,8 +172,8 @@ mod tests {
             (b"a,1,1e300\n", "line 1: invalid qps"),
             (b"a,many,1\n", "line 1: invalid bytes"),
         ] {
-            let failure = read(text).expect_err("wrong");
-            assert!(failure.message.contains(reason), "{}", failure.message);
+            let error = read(text).expect_err("wrong");
+            assert!(error.0.contains(reason), "{error}");
         }
     }
 }

@@ -1,8 +1,7 @@
-//! Keys that do not exist: which they are, how large their values are, how often they are asked
-//! for.
+//! Synthetic keys, with their value sizes and request rates.
 //!
-//! Everything is a function of the seed and the number of a key or request. The work is cut into
-//! chunks of a fixed length with a generator each, so it does not matter which thread does which.
+//! Every sample is a function of the seed and the index of a key or request. Samples are generated
+//! in fixed-size chunks, each with its own random number generator, so any thread can take any chunk.
 
 use std::io::Write;
 
@@ -11,6 +10,8 @@ use placement::simulate::{Load, Sample};
 use rand::{RngCore, SeedableRng};
 use rand_distr::{Distribution, LogNormal, Zipf};
 use rand_xoshiro::{SplitMix64, Xoshiro256PlusPlus};
+
+use crate::Error;
 
 /// Keys or requests of one chunk: long enough that starting a generator does not show, short enough
 /// for the threads to end together.
@@ -56,27 +57,31 @@ pub struct Synthetic {
 
 impl Synthetic {
     /// Checks the parameters of the distributions.
-    pub fn new(seed: u64, count: u64, keys: Keys, sizes: Sizes) -> Result<Self, String> {
+    pub fn new(seed: u64, count: u64, keys: Keys, sizes: Sizes) -> Result<Self, Error> {
+        let invalid = |reason: &str| Error(reason.to_owned());
         let log_normal = match sizes {
             Sizes::LogNormal(median, sigma) => {
-                let law = (median > 0.0).then(|| LogNormal::new(median.ln(), sigma).ok()).flatten();
-                Some(
-                    law.ok_or("a log-normal size requires a median above zero and a finite sigma")?,
-                )
+                let distribution =
+                    (median > 0.0).then(|| LogNormal::new(median.ln(), sigma).ok()).flatten();
+                Some(distribution.ok_or_else(|| {
+                    invalid("a log-normal size requires a median above zero and a finite sigma")
+                })?)
             }
             Sizes::Constant(_) | Sizes::Listed(_) => None,
         };
         let zipf = match keys {
             Keys::Zipf(exponent) => {
-                let law = Zipf::new(count as f64, exponent).ok();
-                Some(law.ok_or(
-                    "a Zipf distribution requires at least one key and a non-negative exponent",
-                )?)
+                let distribution = Zipf::new(count as f64, exponent).ok();
+                Some(distribution.ok_or_else(|| {
+                    invalid(
+                        "a Zipf distribution requires at least one key and a non-negative exponent",
+                    )
+                })?)
             }
             Keys::Uniform | Keys::Sequential => None,
         };
         if matches!(&sizes, Sizes::Listed(list) if list.is_empty()) {
-            return Err("the list of sizes is empty".to_owned());
+            return Err(invalid("the list of sizes is empty"));
         }
         Ok(Self { seed, count, keys, sizes, log_normal, zipf })
     }
@@ -160,7 +165,7 @@ impl Synthetic {
             (Sizes::Listed(list), _) => {
                 list[((u128::from(random.next_u64()) * list.len() as u128) >> 64) as usize]
             }
-            (Sizes::LogNormal(..), Some(law)) => law.sample(random) as u64,
+            (Sizes::LogNormal(..), Some(distribution)) => distribution.sample(random) as u64,
             (Sizes::Constant(bytes), _) => *bytes,
             (Sizes::LogNormal(median, _), None) => *median as u64,
         }
@@ -173,8 +178,8 @@ fn rank(zipf: &Zipf<f64>, random: &mut Xoshiro256PlusPlus) -> u64 {
 }
 
 /// The number at a place of the sequence of SplitMix64 that starts with the seed.
-fn split_mix(seed: u64, place: u64) -> u64 {
-    SplitMix64::seed_from_u64(seed.wrapping_add(place.wrapping_mul(SPLIT_MIX_STEP))).next_u64()
+fn split_mix(seed: u64, index: u64) -> u64 {
+    SplitMix64::seed_from_u64(seed.wrapping_add(index.wrapping_mul(SPLIT_MIX_STEP))).next_u64()
 }
 
 #[cfg(test)]
@@ -233,13 +238,13 @@ mod tests {
     }
 
     #[test]
-    fn laws_without_sense_are_refused() {
-        let refused = |keys, sizes, count| Synthetic::new(1, count, keys, sizes).is_err();
-        assert!(refused(Keys::Zipf(-1.0), Sizes::Constant(1), 10));
-        assert!(refused(Keys::Zipf(f64::NAN), Sizes::Constant(1), 10));
-        assert!(refused(Keys::Zipf(1.0), Sizes::Constant(1), 0));
-        assert!(refused(Keys::Uniform, Sizes::LogNormal(0.0, 1.0), 10));
-        assert!(refused(Keys::Uniform, Sizes::LogNormal(1.0, f64::NAN), 10));
-        assert!(refused(Keys::Uniform, Sizes::Listed(Vec::new()), 10));
+    fn invalid_distributions_are_rejected() {
+        let rejected = |keys, sizes, count| Synthetic::new(1, count, keys, sizes).is_err();
+        assert!(rejected(Keys::Zipf(-1.0), Sizes::Constant(1), 10));
+        assert!(rejected(Keys::Zipf(f64::NAN), Sizes::Constant(1), 10));
+        assert!(rejected(Keys::Zipf(1.0), Sizes::Constant(1), 0));
+        assert!(rejected(Keys::Uniform, Sizes::LogNormal(0.0, 1.0), 10));
+        assert!(rejected(Keys::Uniform, Sizes::LogNormal(1.0, f64::NAN), 10));
+        assert!(rejected(Keys::Uniform, Sizes::Listed(Vec::new()), 10));
     }
 }

@@ -1,13 +1,8 @@
-//! The outcome of a simulation, and its forms: tables for people, JSON and CSV for programs.
+//! The result of a study, and its JSON and CSV forms.
 
 use serde_json::{Map, Value, json};
 
-use crate::exit::{Exit, Failure};
-use crate::globals::Globals;
-use crate::output;
-
-/// Longer sheets are not printed among others: they would push them off the screen.
-const ROWS_PRINTED_MAX: usize = 40;
+use crate::Error;
 
 /// Everything that one command found out.
 #[derive(Clone, Debug, Default)]
@@ -58,6 +53,33 @@ pub enum Cell {
     Missing,
 }
 
+impl Study {
+    /// The sheet with this name.
+    pub fn sheet(&self, name: &str) -> Result<&Sheet, Error> {
+        let found = self.sheets.iter().find(|sheet| sheet.name == name);
+        found.ok_or_else(|| {
+            Error(format!("unknown sheet {name}; the sheets are {}", self.sheet_names()))
+        })
+    }
+
+    /// The names of all sheets, separated by commas.
+    pub fn sheet_names(&self) -> String {
+        self.sheets.iter().map(|sheet| sheet.name).collect::<Vec<_>>().join(", ")
+    }
+
+    /// One document with everything but the charts.
+    pub fn to_json(&self) -> Value {
+        let sheets: Map<String, Value> =
+            self.sheets.iter().map(|sheet| (key(sheet.name), sheet.to_json())).collect();
+        json!({
+            "study": self.name,
+            "settings": self.settings,
+            "sheets": sheets,
+            "notes": self.notes,
+        })
+    }
+}
+
 impl Sheet {
     /// A table without rows.
     pub fn new(name: &'static str, columns: &[&str]) -> Self {
@@ -72,10 +94,31 @@ impl Sheet {
         self.rows.push(row);
     }
 
+    /// The column headings for display.
+    pub fn labels(&self) -> Vec<String> {
+        self.columns.iter().map(|column| label(column)).collect()
+    }
+
+    /// The sheet as CSV, with a header row.
+    pub fn to_csv(&self) -> Vec<u8> {
+        let field = |cell: &Cell| match cell.to_json() {
+            Value::String(text) => text,
+            Value::Null => String::new(),
+            other => other.to_string(),
+        };
+        let header: Vec<String> = self.columns.iter().map(|column| key(column)).collect();
+        let rows = self.rows.iter().map(|row| row.iter().map(field).collect());
+        let mut writer = csv::Writer::from_writer(Vec::new());
+        for record in [header].into_iter().chain(rows) {
+            writer.write_record(record).expect("every row has one cell per column");
+        }
+        writer.into_inner().expect("writing to memory cannot fail")
+    }
+
     fn to_json(&self) -> Value {
         let row = |row: &Vec<Cell>| {
             let fields = self.columns.iter().zip(row);
-            Value::Object(fields.map(|(name, cell)| (key(name), cell.for_programs())).collect())
+            Value::Object(fields.map(|(name, cell)| (key(name), cell.to_json())).collect())
         };
         Value::Array(self.rows.iter().map(row).collect())
     }
@@ -124,7 +167,7 @@ impl Cell {
     }
 
     /// As people read it.
-    pub fn for_people(&self) -> String {
+    pub fn display(&self) -> String {
         match self {
             Self::Text(text) => label(text),
             Self::Measure(text) => text.clone(),
@@ -137,7 +180,7 @@ impl Cell {
     }
 
     /// As programs read it: unrounded, fractions as fractions.
-    fn for_programs(&self) -> Value {
+    fn to_json(&self) -> Value {
         match self {
             Self::Text(text) | Self::Measure(text) => json!(text),
             Self::Count(count) | Self::Bytes(count) => json!(count),
@@ -159,90 +202,6 @@ pub fn in_bytes(bytes: u64) -> String {
     if unit == 0 { format!("{bytes} B") } else { format!("{amount:.1} {}", UNITS[unit]) }
 }
 
-/// Prints tables and remarks, or the named sheet alone. Long sheets are printed only by name.
-pub fn print_tables(globals: &Globals, study: &Study, name: Option<&str>) -> Result<(), Failure> {
-    if let Some(name) = name {
-        return output::text(&as_table(globals, named(study, name)?));
-    }
-    let mut text = format!("{}\n", study.title);
-    for sheet in &study.sheets {
-        text.push_str(&format!("\n[{}]\n", sheet.name));
-        let count = sheet.rows.len();
-        if count > ROWS_PRINTED_MAX {
-            text.push_str(&format!("{count} rows; show them with --sheet '{}'\n", sheet.name));
-        } else {
-            text.push_str(&as_table(globals, sheet));
-        }
-    }
-    if !study.notes.is_empty() {
-        text.push('\n');
-    }
-    for note in &study.notes {
-        text.push_str(&output::item(note));
-    }
-    output::text(&text)
-}
-
-fn as_table(globals: &Globals, sheet: &Sheet) -> String {
-    let labels: Vec<String> = sheet.columns.iter().map(|column| label(column)).collect();
-    let columns: Vec<&str> = labels.iter().map(String::as_str).collect();
-    let row = |row: &Vec<Cell>| row.iter().map(|cell| cell.for_people().into()).collect();
-    globals.table(&columns, sheet.rows.iter().map(row).collect())
-}
-
-fn named<'a>(study: &'a Study, name: &str) -> Result<&'a Sheet, Failure> {
-    let found = study.sheets.iter().find(|sheet| sheet.name == name);
-    found.ok_or_else(|| {
-        Failure::usage(format!("unknown sheet {name}; the sheets are {}", names(study)))
-    })
-}
-
-fn names(study: &Study) -> String {
-    study.sheets.iter().map(|sheet| sheet.name).collect::<Vec<_>>().join(", ")
-}
-
-/// Prints one document with everything but the charts.
-pub fn print_json(study: &Study) -> Result<(), Failure> {
-    let sheets: Map<String, Value> =
-        study.sheets.iter().map(|sheet| (key(sheet.name), sheet.to_json())).collect();
-    output::json(&json!({
-        "study": study.name,
-        "settings": study.settings,
-        "sheets": sheets,
-        "notes": study.notes,
-    }))
-}
-
-/// Prints one sheet: the named one, or the first. A CSV file is one table.
-pub fn print_csv(study: &Study, name: Option<&str>) -> Result<(), Failure> {
-    let sheet = match (name, study.sheets.first()) {
-        (Some(name), _) => named(study, name)?,
-        (None, Some(first)) => first,
-        (None, None) => return Ok(()),
-    };
-    let mut writer = csv::Writer::from_writer(Vec::new());
-    let failed = |error: csv::Error| Failure::new(Exit::CheckFailed, error.to_string());
-    writer.write_record(sheet.columns.iter().map(|column| key(column))).map_err(failed)?;
-    for row in &sheet.rows {
-        let field = |cell: &Cell| match cell.for_programs() {
-            Value::String(text) => text,
-            Value::Null => String::new(),
-            other => other.to_string(),
-        };
-        writer.write_record(row.iter().map(field)).map_err(failed)?;
-    }
-    let bytes = writer.into_inner();
-    output::raw(&bytes.map_err(|error| Failure::new(Exit::CheckFailed, error.to_string()))?)?;
-    if name.is_none() && study.sheets.len() > 1 {
-        output::note(&format!(
-            "note: printed sheet {}; use --sheet to select one of {}",
-            sheet.name,
-            names(study)
-        ));
-    }
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -258,7 +217,7 @@ mod tests {
             (Cell::Missing, "-", Value::Null),
         ];
         for (cell, people, programs) in table {
-            assert_eq!((cell.for_people().as_str(), cell.for_programs()), (people, programs));
+            assert_eq!((cell.display().as_str(), cell.to_json()), (people, programs));
         }
     }
 }

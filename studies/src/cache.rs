@@ -1,4 +1,4 @@
-//! `simulate cache`: the hit ratio of a fleet of LRU caches when a server goes or comes.
+//! Measures the hit ratio of a fleet of LRU caches when a server joins or leaves.
 
 use std::thread;
 
@@ -9,41 +9,32 @@ use placement::{NodeSpec, PartitionBits, ReplicationFactor, TokenPolicy};
 use serde_json::json;
 
 use super::chart::{self, Axis, Series};
-use super::settings::{PolicyArg, PolicyArgs, refused};
+use super::scenario::Policy;
 use super::study::{Cell, Sheet, Study, label};
 use super::workload::{Keys, Sizes, Synthetic};
-use crate::exit::Failure;
-use crate::progress::Progress;
+use crate::{Counter, Error, Observer, Total, invalid};
 
-/// Arguments of `simulate cache`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Args {
-    /// Number of cache servers.
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(2..=1000))]
+/// Options of the study.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// Number of cache servers; at least 2.
     pub servers: u32,
     /// Capacity of each server, in keys.
-    #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
     pub capacity: u32,
     /// Number of keys.
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub keys: u64,
     /// Number of requests; the server joins or leaves halfway through.
-    #[arg(long, default_value_t = 4_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub requests: u64,
     /// Exponent of the Zipf distribution.
-    #[arg(long, default_value_t = 0.99)]
     pub zipf_exponent: f64,
-    /// Number of time windows to report the hit ratio for.
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(2..=10_000))]
+    /// Number of time windows to report the hit ratio for; at least 2.
     pub windows: u32,
     /// Random seed.
-    #[arg(long, default_value_t = 1)]
     pub seed: u64,
     /// Number of partitions, a power of two.
-    #[arg(long, default_value_t = 4096)]
     pub partitions: u32,
-    #[command(flatten)]
-    pub policy: PolicyArgs,
+    /// How the ring assigns tokens.
+    pub policy: Policy,
 }
 
 /// One scheme through one change.
@@ -54,39 +45,40 @@ struct Run {
 }
 
 /// Runs modulo and the ring through both changes, on the same requests.
-pub fn study(args: &Args) -> Result<Study, Failure> {
+pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error> {
     let sizes = Sizes::Constant(1);
-    let keys = Keys::Zipf(args.zipf_exponent);
-    let requests = Synthetic::new(args.seed, args.keys, keys, sizes).map_err(Failure::usage)?;
+    let keys = Keys::Zipf(options.zipf_exponent);
+    let requests = Synthetic::new(options.seed, options.keys, keys, sizes)?;
     let rules = RingRules {
-        partition_bits: PartitionBits::from_count(args.partitions).map_err(refused)?,
-        replication_factor: ReplicationFactor::new(1).map_err(refused)?,
+        partition_bits: PartitionBits::from_count(options.partitions).map_err(invalid)?,
+        replication_factor: ReplicationFactor::new(1).map_err(invalid)?,
         policy: TokenPolicy::Balanced,
-        vnodes_per_node: args.policy.vnodes,
+        vnodes_per_node: options.policy.vnodes,
     };
-    let ring = match args.policy.policy {
-        PolicyArg::Balanced => Strategy::RingBalanced,
-        PolicyArg::Random => Strategy::RingRandom,
+    let ring = match options.policy.tokens {
+        TokenPolicy::Balanced => Strategy::RingBalanced,
+        TokenPolicy::Random => Strategy::RingRandom,
     };
-    let spec = FleetSpec::equal(args.servers, 1, args.seed);
-    let servers = spec.topology().map_err(refused)?.nodes().to_vec();
-    let newcomer = spec.node(args.servers, 0, 1).map_err(refused)?;
+    let spec = FleetSpec::equal(options.servers, 1, options.seed);
+    let servers = spec.topology().map_err(invalid)?.nodes().to_vec();
+    let newcomer = spec.node(options.servers, 0, 1).map_err(invalid)?;
     let mut plans = Vec::new();
     for event in ["goes", "comes"] {
         for strategy in [Strategy::Modulo, ring] {
-            let placer = Placer::new(strategy, &servers, &rules).map_err(refused)?;
+            let placer = Placer::new(strategy, &servers, &rules).map_err(invalid)?;
             let after = change(event, &placer, &servers, &newcomer, &rules)?;
             plans.push((strategy.name(), event, placer, after));
         }
     }
-    let progress = Progress::quiet(args.requests * plans.len() as u64, "requests simulated");
+    let progress =
+        observer.start(Total::Items(options.requests * plans.len() as u64), "requests simulated");
     // Each on a thread of its own: a cache needs its requests in their order.
     let runs: Vec<Run> = thread::scope(|scope| {
         let running: Vec<_> = plans
             .iter()
             .map(|(scheme, event, before, after)| {
                 let (requests, progress) = (&requests, &progress);
-                let run = move || run(args, requests, progress, [before, after]);
+                let run = move || run(options, requests, progress, [before, after]);
                 (scheme, event, scope.spawn(run))
             })
             .collect();
@@ -96,7 +88,7 @@ pub fn study(args: &Args) -> Result<Study, Failure> {
         });
         finished.collect()
     });
-    Ok(shown(args, &runs))
+    Ok(study_of(options, &runs))
 }
 
 fn change(
@@ -105,60 +97,60 @@ fn change(
     servers: &[NodeSpec],
     newcomer: &NodeSpec,
     rules: &RingRules,
-) -> Result<Placer, Failure> {
+) -> Result<Placer, Error> {
     let mut nodes = servers.to_vec();
     if event == "comes" {
         nodes.push(newcomer.clone());
-        return placer.grown(&nodes, rules).map_err(refused);
+        return placer.grown(&nodes, rules).map_err(invalid);
     }
-    let place = nodes.len() / 2;
-    nodes.remove(place);
-    let place = u32::try_from(place).unwrap_or(u32::MAX);
-    placer.shrunk(&nodes, place, rules).map_err(refused)
+    let index = nodes.len() / 2;
+    nodes.remove(index);
+    let index = u32::try_from(index).unwrap_or(u32::MAX);
+    placer.shrunk(&nodes, index, rules).map_err(invalid)
 }
 
 fn run(
-    args: &Args,
+    options: &Options,
     requests: &Synthetic,
-    progress: &Progress,
+    progress: &Counter,
     [before, after]: [&Placer; 2],
 ) -> Vec<Hits> {
-    let mut fleet = CacheFleet::new(before, args.capacity as usize);
+    let mut fleet = CacheFleet::new(before, options.capacity as usize);
     let mut requests = requests.requests();
-    let per_window = (args.requests / u64::from(args.windows)).max(1);
-    let mut windows = Vec::with_capacity(args.windows as usize);
-    for window in 0..args.windows {
-        if window == args.windows / 2 {
+    let per_window = (options.requests / u64::from(options.windows)).max(1);
+    let mut windows = Vec::with_capacity(options.windows as usize);
+    for window in 0..options.windows {
+        if window == options.windows / 2 {
             fleet.change(after);
         }
         windows.push(fleet.ask_all(requests.by_ref().take(per_window as usize)));
-        progress.add(per_window);
+        progress(per_window);
     }
     windows
 }
 
-fn shown(args: &Args, runs: &[Run]) -> Study {
-    let half = args.windows as usize / 2;
+fn study_of(options: &Options, runs: &[Run]) -> Study {
+    let half = options.windows as usize / 2;
     let mut columns = vec!["window".to_owned()];
     columns.extend(runs.iter().map(|run| format!("{}, one {}", run.scheme, run.event)));
     let names: Vec<&str> = columns.iter().map(String::as_str).collect();
     let mut windows = Sheet::new("windows", &names);
-    for window in 0..args.windows as usize {
+    for window in 0..options.windows as usize {
         let ratios = runs.iter().map(|run| Cell::Percent(run.windows[window].ratio(), 2));
         windows.row([Cell::Count(window as u64)].into_iter().chain(ratios));
     }
     Study {
         name: "cache",
-        title: format!("Hit ratio of {} LRU caches when a server joins or leaves", args.servers),
+        title: format!("Hit ratio of {} LRU caches when a server joins or leaves", options.servers),
         lead: LEAD.to_owned(),
         settings: json!({
-            "servers": args.servers, "capacity": args.capacity, "keys": args.keys,
-            "requests": args.requests, "zipf_exponent": args.zipf_exponent, "seed": args.seed,
-            "partitions": args.partitions,
+            "servers": options.servers, "capacity": options.capacity, "keys": options.keys,
+            "requests": options.requests, "zipf_exponent": options.zipf_exponent, "seed": options.seed,
+            "partitions": options.partitions,
         }),
         sheets: vec![summary(runs, half), windows],
         charts: charts(runs),
-        notes: runs.iter().map(|run| remark(run, half)).collect(),
+        notes: runs.iter().map(|run| note(run, half)).collect(),
     }
 }
 
@@ -207,7 +199,7 @@ fn summary(runs: &[Run], half: usize) -> Sheet {
     sheet
 }
 
-fn remark(run: &Run, half: usize) -> String {
+fn note(run: &Run, half: usize) -> String {
     format!(
         "{}: when a server {}, the hit ratio falls from {:.1} % to {:.1} % in the next window, \
          and the backend receives {:.2} times its previous load",

@@ -1,4 +1,4 @@
-//! `simulate hot-key`: one key with a large part of all requests, and what helps.
+//! Measures the load that one hot key causes, with and without follower reads.
 
 use placement::simulate::hot_key::{Busiest, busiest};
 use placement::simulate::{PartitionLoads, RingRules};
@@ -6,28 +6,20 @@ use placement::{Ring, TokenPolicy, key_hash};
 use serde_json::json;
 
 use super::chart::{self, Bar};
-use super::settings::{FleetArgs, LiveArgs, PolicyArg, PolicyArgs, Scene, WorkloadArgs, refused};
+use super::scenario::{Policy, Scenario, Setup};
 use super::study::{Cell, Sheet, Study};
-use crate::exit::Failure;
-use crate::globals::Globals;
+use crate::{Error, Observer, invalid};
 
-/// Arguments of `simulate hot-key`.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Args {
-    #[command(flatten)]
-    pub fleet: FleetArgs,
-    #[command(flatten)]
-    pub workload: WorkloadArgs,
-    #[command(flatten)]
-    pub live: LiveArgs,
-    /// Comma-separated fractions of all requests that go to the hot key.
-    #[arg(long, value_delimiter = ',', default_value = "0.2,0.4", value_parser = parse_share)]
+/// Options of the study.
+#[derive(Clone, Debug)]
+pub struct Options {
+    /// The cluster and its load.
+    pub setup: Setup,
+    /// Fractions of all requests that go to the hot key.
     pub shares: Vec<f64>,
-    /// Comma-separated vnode counts per unit of weight.
-    #[arg(long, value_delimiter = ',', default_value = "100,1000")]
+    /// Vnode counts per unit of weight.
     pub vnodes: Vec<u32>,
     /// The hot key.
-    #[arg(long, default_value = "hot")]
     pub key: String,
 }
 
@@ -39,22 +31,23 @@ struct Row {
 }
 
 /// Loads rings with a hot key.
-pub fn study(globals: &Globals, args: &Args) -> Result<Study, Failure> {
-    let policy = PolicyArgs { policy: PolicyArg::Balanced, vnodes: 1 };
-    let scene = Scene::new(globals, &args.fleet, &policy, &args.workload, &args.live)?;
+pub fn study(options: &Options, observer: &dyn Observer) -> Result<Study, Error> {
+    let scenario = Scenario::new(&options.setup, Policy::BALANCED, observer)?;
     let mut rows = Vec::new();
-    for vnodes_per_node in &args.vnodes {
+    for vnodes_per_node in &options.vnodes {
         let random = TokenPolicy::Random;
-        let rules = RingRules { policy: random, vnodes_per_node: *vnodes_per_node, ..scene.rules };
-        let ring = rules.ring(scene.nodes.clone(), None).map_err(refused)?;
-        rows.extend(load(args, &ring, &scene.loads, &format!("{vnodes_per_node} vnodes")));
+        let rules =
+            RingRules { policy: random, vnodes_per_node: *vnodes_per_node, ..scenario.rules };
+        let ring = rules.ring(scenario.nodes.clone(), None).map_err(invalid)?;
+        rows.extend(load(options, &ring, &scenario.loads, &format!("{vnodes_per_node} vnodes")));
     }
-    rows.extend(load(args, &scene.first_ring()?, &scene.loads, "balanced"));
-    let mut settings = scene.settings.clone();
-    settings["hot_key"] = json!({ "key": args.key, "shares": args.shares, "vnodes": args.vnodes });
-    let mut notes = scene.notes.clone();
-    let owners = scene.first_ring()?.owners_per_partition();
-    notes.extend(remarks(&rows, owners));
+    rows.extend(load(options, &scenario.first_ring()?, &scenario.loads, "balanced"));
+    let mut settings = scenario.settings.clone();
+    settings["hot_key"] =
+        json!({ "key": options.key, "shares": options.shares, "vnodes": options.vnodes });
+    let mut notes = scenario.notes.clone();
+    let owners = scenario.first_ring()?.owners_per_partition();
+    notes.extend(findings(&rows, owners));
     Ok(Study {
         name: "hot-key",
         title: "A hot key".to_owned(),
@@ -70,14 +63,14 @@ const LEAD: &str = "A key belongs to one partition, which has one leader. Vnodes
     key is stored, but not how many requests it receives. Follower reads, caching and rate limits \
     reduce the load.";
 
-fn load(args: &Args, ring: &Ring, loads: &PartitionLoads, name: &str) -> Vec<Row> {
-    let hash = key_hash(args.key.as_bytes());
+fn load(options: &Options, ring: &Ring, loads: &PartitionLoads, name: &str) -> Vec<Row> {
+    let hash = key_hash(options.key.as_bytes());
     let row = |share: &f64| Row {
         ring: name.to_owned(),
         share: *share,
         busiest: busiest(ring, loads, hash, *share),
     };
-    [0.0].iter().chain(&args.shares).map(row).collect()
+    [0.0].iter().chain(&options.shares).map(row).collect()
 }
 
 fn sheet(rows: &[Row]) -> Sheet {
@@ -103,7 +96,7 @@ fn sheet(rows: &[Row]) -> Sheet {
     sheet
 }
 
-fn remarks(rows: &[Row], owners: usize) -> Vec<String> {
+fn findings(rows: &[Row], owners: usize) -> Vec<String> {
     let mut notes = Vec::new();
     let mut shares: Vec<f64> = rows.iter().map(|row| row.share).filter(|s| *s > 0.0).collect();
     shares.sort_by(f64::total_cmp);
@@ -154,11 +147,4 @@ fn charts(rows: &[Row], owners: usize) -> Vec<String> {
         ),
         chart::bars("Busiest node's share with follower reads", &at_all_owners, percent),
     ]
-}
-
-fn parse_share(text: &str) -> Result<f64, String> {
-    match text.parse::<f64>() {
-        Ok(share) if share > 0.0 && share < 1.0 => Ok(share),
-        _ => Err("expected a number between 0 and 1, exclusive".to_owned()),
-    }
 }

@@ -1,14 +1,13 @@
-//! All samples of a source through a tally, on every core.
+//! Feeds all samples of a workload into a tally, in parallel.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 
 use placement::simulate::{PartitionLoads, Sample, Tally};
 
-use super::file::KeyFile;
+use super::key_file::KeyFile;
 use super::workload::Synthetic;
-use crate::exit::Failure;
-use crate::progress::Progress;
+use crate::{Error, Observer, Total};
 
 /// Where samples come from.
 #[derive(Clone, Debug)]
@@ -44,27 +43,27 @@ impl Replay {
         &self,
         what: &'static str,
         empty: &T,
-    ) -> Result<T, Failure> {
+        observer: &dyn Observer,
+    ) -> Result<T, Error> {
         match &self.source {
             Source::Synthetic(synthetic) => {
-                let progress = Progress::quiet(synthetic.samples(), what);
+                let progress = observer.start(Total::Items(synthetic.samples()), what);
                 let next = AtomicU64::new(0);
                 self.on_all_threads(empty, |tally| {
                     let chunk = next.fetch_add(1, Ordering::Relaxed);
                     if chunk >= synthetic.chunks() {
                         return Ok(false);
                     }
-                    progress.add(synthetic.visit(chunk, |sample| tally.add(sample)));
+                    progress(synthetic.visit(chunk, |sample| tally.add(sample)));
                     Ok(true)
                 })
             }
             Source::File(path) => {
                 let file = KeyFile::open(path)?;
-                let progress = Progress::of_bytes(Some(file.bytes()), what);
+                let progress = observer.start(Total::Bytes(file.bytes()), what);
                 self.on_all_threads(empty, |tally| {
-                    let position = file.visit_batch(|sample| tally.add(sample))?;
-                    position.inspect(|position| progress.set(*position));
-                    Ok(position.is_some())
+                    let bytes = file.visit_batch(|sample| tally.add(sample))?;
+                    Ok(bytes.map(&progress).is_some())
                 })
             }
         }
@@ -74,11 +73,11 @@ impl Replay {
     fn on_all_threads<T: Tally + Clone + Send>(
         &self,
         empty: &T,
-        step: impl Fn(&mut T) -> Result<bool, Failure> + Sync,
-    ) -> Result<T, Failure> {
+        step: impl Fn(&mut T) -> Result<bool, Error> + Sync,
+    ) -> Result<T, Error> {
         let work = |mut tally: T| {
             while step(&mut tally)? {}
-            Ok::<T, Failure>(tally)
+            Ok::<T, Error>(tally)
         };
         let work = &work;
         thread::scope(|scope| {
@@ -135,6 +134,14 @@ mod tests {
     use super::super::workload::{Keys, Sizes};
     use super::*;
 
+    struct Silent;
+
+    impl Observer for Silent {
+        fn start(&self, _: Total, _: &'static str) -> crate::Counter {
+            Box::new(drop)
+        }
+    }
+
     #[test]
     fn the_number_of_threads_does_not_show_in_the_result() {
         let sizes = Sizes::LogNormal(300.0, 1.5);
@@ -142,7 +149,9 @@ mod tests {
         let bits = PartitionBits::new(6).expect("few");
         let run = |threads| {
             let source = Source::Synthetic(synthetic.clone());
-            Replay { source, threads }.run("", &PartitionLoads::new(bits)).expect("synthetic")
+            Replay { source, threads }
+                .run("", &PartitionLoads::new(bits), &Silent)
+                .expect("synthetic")
         };
         assert_eq!(run(1), run(5));
         assert_eq!(run(1).total().keys, 300_000);

@@ -1,4 +1,4 @@
-//! The report: one HTML document that needs nothing else, for a colleague's browser.
+//! Renders studies as one self-contained HTML document.
 
 use serde_json::Value;
 
@@ -66,7 +66,7 @@ fn table(sheet: &Sheet) -> String {
     let row = |row: &Vec<Cell>| {
         let cell = |cell: &Cell| {
             let class = if matches!(cell, Cell::Text(_)) { "" } else { " class=\"n\"" };
-            format!("<td{class}>{}</td>", escape(&cell.for_people()))
+            format!("<td{class}>{}</td>", escape(&cell.display()))
         };
         format!("<tr>{}</tr>\n", row.iter().map(cell).collect::<String>())
     };

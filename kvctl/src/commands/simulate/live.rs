@@ -1,4 +1,4 @@
-//! The cluster as it is: its ring, and how much each partition holds and is asked for.
+//! Fetches the ring of a live cluster, and the size and request rate of each partition.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,50 +7,40 @@ use futures_util::future::join_all;
 use kvapi::{Client, PartitionStats};
 use placement::simulate::{Load, PartitionLoads};
 use placement::{PartitionId, Ring};
+use studies::LiveCluster;
 
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 
-/// What was found.
-#[derive(Clone, Debug)]
-pub struct Live {
-    /// The published ring.
-    pub ring: Ring,
-    /// The load of every partition.
-    pub loads: PartitionLoads,
-    /// What is missing.
-    pub notes: Vec<String>,
-}
-
 /// Asks every node of the cluster for the partitions that it leads.
-pub fn fetch(globals: &Globals) -> Result<Live, Failure> {
+pub fn fetch(globals: &Globals) -> Result<LiveCluster, Failure> {
     // `simulate` is otherwise offline, so endpoints and credentials are not settled yet.
     let mut globals = globals.clone();
     globals.settle_security()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime
         .map_err(|error| Failure::new(Exit::CheckFailed, format!("cannot start: {error}")))?;
-    runtime.block_on(ask(&globals.client()))
+    runtime.block_on(query(&globals.client()))
 }
 
-async fn ask(client: &Client) -> Result<Live, Failure> {
+async fn query(client: &Client) -> Result<LiveCluster, Failure> {
     let document = client.ring().await?;
     let nodes = &document.directory.nodes;
-    let answers = nodes.iter().map(|node| client.partition_stats(&node.client_address));
-    let answers = join_all(answers).await;
+    let responses = nodes.iter().map(|node| client.partition_stats(&node.client_address));
+    let responses = join_all(responses).await;
     let mut notes = Vec::new();
-    let mut refusal = None;
+    let mut last_error = None;
     let mut reported = BTreeMap::new();
-    for (node, answer) in nodes.iter().zip(answers) {
-        match answer {
+    for (node, response) in nodes.iter().zip(responses) {
+        match response {
             Ok(list) => collect(&mut reported, &list.partitions),
             Err(error) => {
                 notes.push(format!("cannot get partition statistics from {}: {error}", node.name));
-                refusal = Some(error);
+                last_error = Some(error);
             }
         }
     }
-    match refusal {
+    match last_error {
         Some(error) if notes.len() == nodes.len() => {
             let hint = "omit --from-cluster to use generated keys";
             return Err(Failure::from(error).with_hint(hint));
@@ -69,7 +59,7 @@ async fn ask(client: &Client) -> Result<Live, Failure> {
     if silent > 0 {
         notes.push(format!("{silent} partitions were not reported by any node and count as empty"));
     }
-    Ok(Live { ring, loads, notes })
+    Ok(LiveCluster { ring, loads, notes })
 }
 
 /// A partition named twice just changed its leader: the larger entry knows more.

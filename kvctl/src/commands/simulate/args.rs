@@ -1,0 +1,377 @@
+//! The arguments of each study, and their conversion to the study's options.
+
+use std::path::{Path, PathBuf};
+
+use placement::simulate::change::Change;
+use placement::{NodeName, TokenPolicy, Weight, Zone};
+use studies::change::{self, Event};
+use studies::{
+    Fleet, Keys, Policy, Setup, Sizes, Workload, balance, cache, hot_key, read_sizes, strategies,
+};
+
+use super::live;
+use crate::exit::Failure;
+use crate::globals::Globals;
+use crate::input::parse_amount;
+
+/// Arguments of `simulate balance`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct BalanceArgs {
+    #[command(flatten)]
+    fleet: FleetArgs,
+    #[command(flatten)]
+    workload: WorkloadArgs,
+    #[command(flatten)]
+    live: LiveArgs,
+    /// Maximum vnodes per unit of weight; the sweep doubles from 1 up to this number.
+    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=65536))]
+    vnodes_max: u32,
+    /// Number of random rings to average over.
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    rings: u32,
+    /// Minimum relative drop in overload (max/mean - 1) for a doubling of vnodes to count as an
+    /// improvement.
+    #[arg(long, default_value_t = 0.1, value_parser = parse_fraction)]
+    gain: f64,
+}
+
+impl BalanceArgs {
+    pub fn options(self, globals: &Globals) -> Result<balance::Options, Failure> {
+        let Self { fleet, workload, live, vnodes_max, rings, gain } = self;
+        Ok(balance::Options {
+            setup: setup(globals, fleet, workload, live)?,
+            vnodes_max,
+            rings,
+            gain,
+        })
+    }
+}
+
+/// Arguments of `simulate change`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ChangeArgs {
+    #[command(flatten)]
+    event: EventArgs,
+    /// Weight of the joining node.
+    #[arg(long, default_value_t = 1, requires = "join")]
+    weight: u32,
+    #[command(flatten)]
+    fleet: FleetArgs,
+    #[command(flatten)]
+    policy: PolicyArgs,
+    #[command(flatten)]
+    workload: WorkloadArgs,
+    #[command(flatten)]
+    live: LiveArgs,
+    /// Number of sampled keys to check individually against the ring diff.
+    #[arg(long, default_value_t = 10_000)]
+    proof_keys: u64,
+}
+
+/// What happens; one of them.
+#[derive(Clone, Debug, Default, clap::Args)]
+#[group(required = true, multiple = false)]
+struct EventArgs {
+    /// Add a node to this zone [default: the zone with the lowest total weight].
+    #[arg(long, value_name = "ZONE", num_args = 0..=1)]
+    join: Option<Option<Zone>>,
+    /// Drain this node.
+    #[arg(long, value_name = "NODE")]
+    drain: Option<NodeName>,
+    /// Fail this node.
+    #[arg(long, value_name = "NODE")]
+    fail: Option<NodeName>,
+    /// Fail all nodes in this zone.
+    #[arg(long, value_name = "ZONE")]
+    lose_zone: Option<Zone>,
+    /// Change the weight of a node.
+    #[arg(long, value_name = "NODE=WEIGHT", value_parser = parse_reweight)]
+    reweight: Option<(NodeName, Weight)>,
+}
+
+impl ChangeArgs {
+    pub fn options(self, globals: &Globals) -> Result<change::Options, Failure> {
+        let Self { event, weight, fleet, policy, workload, live, proof_keys } = self;
+        let event = match event {
+            EventArgs { join: Some(zone), .. } => Event::Join { zone, weight },
+            EventArgs { drain: Some(name), .. } => Event::Named(Change::Drain(name)),
+            EventArgs { fail: Some(name), .. } => Event::Named(Change::Fail(name)),
+            EventArgs { lose_zone: Some(zone), .. } => Event::Named(Change::LoseZone(zone)),
+            EventArgs { reweight: Some((name, weight)), .. } => {
+                Event::Named(Change::Reweight(name, weight))
+            }
+            EventArgs { .. } => return Err(Failure::usage("specify a change, such as --join")),
+        };
+        let setup = setup(globals, fleet, workload, live)?;
+        Ok(change::Options { setup, policy: policy.into(), event, proof_keys })
+    }
+}
+
+/// Arguments of `simulate strategies`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct StrategiesArgs {
+    /// Number of equally weighted nodes before one is added or removed.
+    #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u32).range(2..=4095))]
+    nodes: u32,
+    /// Index of the node to remove, starting at 1 [default: the middle node].
+    #[arg(long)]
+    remove: Option<u32>,
+    /// Comma-separated weights, one per node, to test whether each strategy honours weights.
+    #[arg(long, value_delimiter = ',', default_value = "1,2,4")]
+    weights: Vec<u32>,
+    /// Number of partitions in the rings and the fixed table.
+    #[arg(long, default_value_t = 4096)]
+    partitions: u32,
+    /// Vnodes per unit of weight on the random ring.
+    #[arg(long, default_value_t = 128)]
+    vnodes: u32,
+    /// Total data size, such as 24TiB, to estimate how much data moves.
+    #[arg(long, value_parser = parse_amount)]
+    data: Option<u64>,
+    #[command(flatten)]
+    workload: WorkloadArgs,
+}
+
+impl StrategiesArgs {
+    pub fn options(self) -> strategies::Options {
+        let Self { nodes, remove, weights, partitions, vnodes, data, workload } = self;
+        let workload = workload.into();
+        strategies::Options { nodes, remove, weights, partitions, vnodes, data, workload }
+    }
+}
+
+/// Arguments of `simulate hot-key`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct HotKeyArgs {
+    #[command(flatten)]
+    fleet: FleetArgs,
+    #[command(flatten)]
+    workload: WorkloadArgs,
+    #[command(flatten)]
+    live: LiveArgs,
+    /// Comma-separated fractions of all requests that go to the hot key.
+    #[arg(long, value_delimiter = ',', default_value = "0.2,0.4", value_parser = parse_fraction)]
+    shares: Vec<f64>,
+    /// Comma-separated vnode counts per unit of weight.
+    #[arg(long, value_delimiter = ',', default_value = "100,1000")]
+    vnodes: Vec<u32>,
+    /// The hot key.
+    #[arg(long, default_value = "hot")]
+    key: String,
+}
+
+impl HotKeyArgs {
+    pub fn options(self, globals: &Globals) -> Result<hot_key::Options, Failure> {
+        let Self { fleet, workload, live, shares, vnodes, key } = self;
+        Ok(hot_key::Options { setup: setup(globals, fleet, workload, live)?, shares, vnodes, key })
+    }
+}
+
+/// Arguments of `simulate cache`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct CacheArgs {
+    /// Number of cache servers.
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(2..=1000))]
+    servers: u32,
+    /// Capacity of each server, in keys.
+    #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    capacity: u32,
+    /// Number of keys.
+    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    keys: u64,
+    /// Number of requests; the server joins or leaves halfway through.
+    #[arg(long, default_value_t = 4_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    requests: u64,
+    /// Exponent of the Zipf distribution.
+    #[arg(long, default_value_t = 0.99)]
+    zipf_exponent: f64,
+    /// Number of time windows to report the hit ratio for.
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(2..=10_000))]
+    windows: u32,
+    /// Random seed.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Number of partitions, a power of two.
+    #[arg(long, default_value_t = 4096)]
+    partitions: u32,
+    #[command(flatten)]
+    policy: PolicyArgs,
+}
+
+impl CacheArgs {
+    pub fn options(self) -> cache::Options {
+        cache::Options {
+            servers: self.servers,
+            capacity: self.capacity,
+            keys: self.keys,
+            requests: self.requests,
+            zipf_exponent: self.zipf_exponent,
+            windows: self.windows,
+            seed: self.seed,
+            partitions: self.partitions,
+            policy: self.policy.into(),
+        }
+    }
+}
+
+/// What describes made-up keys, and has no say beside real ones.
+const MADE_UP: [&str; 4] = ["keys", "dist", "zipf_exponent", "sizes"];
+
+/// The nodes and the key space.
+#[derive(Clone, Debug, clap::Args)]
+struct FleetArgs {
+    /// Number of nodes.
+    #[arg(long, default_value_t = 120)]
+    nodes: u32,
+    /// Number of zones; nodes are assigned round-robin.
+    #[arg(long, default_value_t = 3)]
+    zones: u32,
+    /// Comma-separated node weights, assigned round-robin within each zone.
+    #[arg(long, value_delimiter = ',', default_value = "1")]
+    weights: Vec<u32>,
+    /// Number of partitions, a power of two.
+    #[arg(long, default_value_t = 4096)]
+    partitions: u32,
+    /// Replication factor: the number of replicas per partition.
+    #[arg(long, alias = "replication-factor", default_value_t = 3)]
+    rf: u8,
+}
+
+/// How tokens are handed out.
+#[derive(Clone, Debug, clap::Args)]
+struct PolicyArgs {
+    /// Placement policy.
+    #[arg(long, value_enum, default_value_t = PolicyArg::Balanced)]
+    policy: PolicyArg,
+    /// Vnodes per unit of weight; used only with --policy random.
+    #[arg(long, default_value_t = 128)]
+    vnodes: u32,
+}
+
+/// A token policy on the command line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum PolicyArg {
+    /// Assign partitions for even load and minimal movement.
+    Balanced,
+    /// Derive tokens from hashes of the node IDs.
+    Random,
+}
+
+/// The keys.
+#[derive(Clone, Debug, clap::Args)]
+struct WorkloadArgs {
+    /// Number of keys to generate.
+    #[arg(long, default_value_t = 1_000_000, value_parser = parse_keys)]
+    keys: u64,
+    /// Random seed for keys, sizes, requests and node IDs.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Key and request distribution.
+    #[arg(long, value_enum, default_value_t = Dist::Uniform)]
+    dist: Dist,
+    /// Exponent of the Zipf distribution.
+    #[arg(long, default_value_t = 0.99)]
+    zipf_exponent: f64,
+    /// Value size in bytes: N, lognormal:MEDIAN:SIGMA, or file:PATH with one size per line.
+    #[arg(long, default_value = "1024", value_parser = parse_sizes)]
+    sizes: Sizes,
+    /// Read keys from a CSV file of `key,bytes,qps` instead of generating them.
+    #[arg(long, value_name = "FILE", conflicts_with_all = MADE_UP)]
+    input: Option<PathBuf>,
+    /// Number of threads [default: one per core].
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    threads: Option<u16>,
+}
+
+/// Keys on the command line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Dist {
+    /// Random keys with equal request rates.
+    Uniform,
+    /// Sequential keys with equal request rates.
+    Sequential,
+    /// Sequential keys with Zipf-distributed request rates.
+    Zipf,
+}
+
+/// Whether to look at the live cluster.
+#[derive(Clone, Debug, clap::Args)]
+struct LiveArgs {
+    /// Use the ring, key counts, sizes and request rates of the cluster at --endpoints.
+    #[arg(long, conflicts_with_all = ["nodes", "zones", "weights", "partitions", "rf", "input"])]
+    from_cluster: bool,
+}
+
+impl From<PolicyArgs> for Policy {
+    fn from(PolicyArgs { policy, vnodes }: PolicyArgs) -> Self {
+        let tokens = match policy {
+            PolicyArg::Balanced => TokenPolicy::Balanced,
+            PolicyArg::Random => TokenPolicy::Random,
+        };
+        Self { tokens, vnodes }
+    }
+}
+
+impl From<WorkloadArgs> for Workload {
+    fn from(args: WorkloadArgs) -> Self {
+        let WorkloadArgs { keys, seed, dist, zipf_exponent, sizes, input, threads } = args;
+        let distribution = match dist {
+            Dist::Uniform => Keys::Uniform,
+            Dist::Sequential => Keys::Sequential,
+            Dist::Zipf => Keys::Zipf(zipf_exponent),
+        };
+        Self { keys, seed, distribution, sizes, input, threads }
+    }
+}
+
+fn setup(
+    globals: &Globals,
+    fleet: FleetArgs,
+    workload: WorkloadArgs,
+    live: LiveArgs,
+) -> Result<Setup, Failure> {
+    let FleetArgs { nodes, zones, weights, partitions, rf: replication_factor } = fleet;
+    let fleet = Fleet { nodes, zones, weights, partitions, replication_factor };
+    let workload = Workload::from(workload);
+    // A usage error should not wait for the cluster.
+    workload.validate()?;
+    let cluster = live.from_cluster.then(|| live::fetch(globals)).transpose()?;
+    Ok(Setup { fleet, workload, cluster })
+}
+
+fn parse_keys(text: &str) -> Result<u64, String> {
+    match text.parse::<u64>() {
+        Ok(keys) if (1..=1_000_000_000_000).contains(&keys) => Ok(keys),
+        _ => Err("expected a number from 1 to 10^12".to_owned()),
+    }
+}
+
+fn parse_sizes(text: &str) -> Result<Sizes, String> {
+    let wrong = || "expected N, lognormal:MEDIAN:SIGMA or file:PATH".to_owned();
+    if let Some(path) = text.strip_prefix("file:") {
+        return read_sizes(Path::new(path)).map(Sizes::Listed).map_err(|error| error.to_string());
+    }
+    if let Some(law) = text.strip_prefix("lognormal:") {
+        let (median, sigma) = law.split_once(':').ok_or_else(wrong)?;
+        let number = |text: &str| text.parse::<f64>().map_err(|_| wrong());
+        return Ok(Sizes::LogNormal(number(median)?, number(sigma)?));
+    }
+    match text.parse::<u64>() {
+        Ok(bytes) if bytes <= 1 << 40 => Ok(Sizes::Constant(bytes)),
+        _ => Err(wrong()),
+    }
+}
+
+fn parse_fraction(text: &str) -> Result<f64, String> {
+    match text.parse::<f64>() {
+        Ok(fraction) if fraction > 0.0 && fraction < 1.0 => Ok(fraction),
+        _ => Err("expected a number between 0 and 1, exclusive".to_owned()),
+    }
+}
+
+fn parse_reweight(text: &str) -> Result<(NodeName, Weight), String> {
+    let (name, weight) = text.split_once('=').ok_or("expected NODE=WEIGHT")?;
+    let name = NodeName::parse(name).map_err(|error| error.to_string())?;
+    let weight = weight.parse().map_err(|_| "the weight must be an integer".to_owned())?;
+    Ok((name, Weight::new(weight).map_err(|error| error.to_string())?))
+}
