@@ -11,6 +11,7 @@
 
 pub mod admin;
 pub mod batch;
+pub mod bulk;
 pub mod claim;
 pub mod client;
 pub mod compaction;
@@ -43,9 +44,9 @@ pub use admin::{
 };
 pub use client::{
     AnswerMeta, Client, ClientCredentials, ClientError, ClientOptions, Endpoint, EndpointError,
-    GetAnswer, GetOptions, IncrementOptions, ListedKey, NearCacheOptions, PutOptions, RouteTable,
-    Routing, ScanOptions, Scheme, Security, SecurityError, Value, WatchOptions, Watched,
-    WriteAnswer,
+    ErrorKind, GetAnswer, GetOptions, IncrementOptions, ListedKey, NearCacheOptions, PutOptions,
+    RouteTable, Routing, ScanOptions, Scheme, Security, SecurityError, Value, WatchOptions,
+    Watched, WriteAnswer,
 };
 pub use headers::{
     ConditionError, Consistency, KnownVersions, Precondition, ReadCondition, RouteMode,

@@ -1,4 +1,4 @@
-//! Timestamp formatting, shared by the server's hints and the command line.
+//! Timestamps, shared by the server's hints and the command line.
 
 /// Formats Unix milliseconds as a UTC time, to the second.
 #[must_use]
@@ -8,6 +8,12 @@ pub fn utc(unix_ms: u64) -> String {
     let (year, month, day) = civil(days);
     let (hour, minute, second) = (of_day / 3600, of_day / 60 % 60, of_day % 60);
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z")
+}
+
+/// The current time in Unix milliseconds.
+pub fn now_ms() -> u64 {
+    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
+    since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Year, month and day of a number of days since 1970, by the algorithm `civil_from_days` of Howard

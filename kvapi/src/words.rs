@@ -1,4 +1,6 @@
-//! Text shared by `kvctl` and the web UI.
+//! Text shared by `kvctl`, its libraries and the web UI.
+
+use std::fmt::Write as _;
 
 use placement::NodeState;
 
@@ -93,5 +95,60 @@ impl PlanPreview {
             )
         });
         cancelled.into_iter().chain(ended).collect()
+    }
+}
+
+/// Truncates text to this many characters, ending with `...`.
+pub fn shortened(text: &str, characters_max: usize) -> String {
+    if text.chars().count() <= characters_max {
+        return text.to_owned();
+    }
+    let kept: String = text.chars().take(characters_max.saturating_sub(3)).collect();
+    format!("{}...", kept.trim_end())
+}
+
+/// Formats bytes on one line, escaping control characters and invalid UTF-8.
+pub fn printable(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for chunk in bytes.utf8_chunks() {
+        for letter in chunk.valid().chars() {
+            match letter {
+                '\\' => text.push_str("\\\\"),
+                letter if letter.is_control() => text.extend(letter.escape_default()),
+                letter => text.push(letter),
+            }
+        }
+        for byte in chunk.invalid() {
+            write!(text, "\\x{byte:02x}").expect("writing to a string cannot fail");
+        }
+    }
+    text
+}
+
+/// A number with its noun, such as `1 zone` or `3 zones`.
+pub fn count(number: impl Into<u64>, thing: &str) -> String {
+    match number.into() {
+        1 => format!("1 {thing}"),
+        number => format!("{number} {thing}s"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_texts_are_cut_and_say_so() {
+        assert_eq!(
+            (shortened("abcdef", 6), shortened("abcdefg", 6)),
+            ("abcdef".into(), "abc...".into())
+        );
+    }
+
+    #[test]
+    fn every_key_and_value_stands_on_one_line() {
+        assert_eq!(printable("grüße/1".as_bytes()), "grüße/1");
+        assert_eq!(printable(b"a\tb\nc\\"), "a\\tb\\nc\\\\");
+        assert_eq!(printable(b"\xff\x00k"), "\\xff\\u{0}k");
     }
 }

@@ -98,12 +98,6 @@ pub async fn one(target: &Target, name: Option<&str>) -> Result<(String, Manifes
     Ok((newest, manifest))
 }
 
-/// What time it is, in unix milliseconds.
-pub fn now_ms() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

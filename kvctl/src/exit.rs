@@ -4,7 +4,7 @@ use std::fmt;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use kvapi::{ClientError, Problem, ProblemCode};
+use kvapi::{ClientError, ErrorKind, Problem, ProblemCode};
 
 /// What helps where a node names no next step itself.
 const HINTS: [(ProblemCode, &str); 7] = [
@@ -107,18 +107,23 @@ impl fmt::Display for Failure {
     }
 }
 
+impl From<ErrorKind> for Exit {
+    fn from(kind: ErrorKind) -> Self {
+        match kind {
+            ErrorKind::Invalid => Self::Usage,
+            ErrorKind::NotFound => Self::NotFound,
+            ErrorKind::Conflict => Self::Conflict,
+            ErrorKind::Unsafe => Self::Unsafe,
+            ErrorKind::Denied => Self::Auth,
+            ErrorKind::Unavailable => Self::Unreachable,
+            ErrorKind::OutcomeUnknown => Self::Unknown,
+            ErrorKind::Other => Self::CheckFailed,
+        }
+    }
+}
+
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
-        let exit = match &error {
-            ClientError::Problem(problem) => match &problem.rule {
-                Some(rule) => of_rule(rule),
-                None => of_code(problem.code),
-            },
-            ClientError::Unknown { .. } => Exit::Unknown,
-            ClientError::Unreachable { .. } => Exit::Unreachable,
-            ClientError::Unexpected { .. } | ClientError::OtherHash { .. } => Exit::CheckFailed,
-            ClientError::Key(_) | ClientError::Argument { .. } => Exit::Usage,
-        };
         let hint = match &error {
             ClientError::Problem(problem) => problem.hint.clone().or_else(|| hint_for(problem)),
             ClientError::Unknown { .. } => {
@@ -136,78 +141,13 @@ impl From<ClientError> for Failure {
         };
         let needs_init = error.is_not_initialised() && hint.is_none();
         let hint = if needs_init { Some("kvctl init".to_owned()) } else { hint };
-        Self { exit, message: error.to_string(), hint }
+        Self { exit: error.kind().into(), message: error.to_string(), hint }
     }
 }
 
 fn hint_for(problem: &Problem) -> Option<String> {
     let known = HINTS.iter().find(|(code, _)| *code == problem.code);
     known.map(|(_, hint)| (*hint).to_owned())
-}
-
-/// The exit of a plan that a rule forbids: rules about what does not fit together are conflicts, and all
-/// others are there for safety.
-pub fn of_rule(rule: &str) -> Exit {
-    match rule {
-        "unknown-node" => Exit::NotFound,
-        "nothing-to-do" | "too-many-changes" | "duplicate-change" | "already-member"
-        | "name-taken" => Exit::Conflict,
-        _ => Exit::Unsafe,
-    }
-}
-
-fn of_code(code: ProblemCode) -> Exit {
-    match code {
-        ProblemCode::MalformedRequest
-        | ProblemCode::MalformedKey
-        | ProblemCode::EmptyKey
-        | ProblemCode::MalformedCondition
-        | ProblemCode::KeysApart
-        | ProblemCode::MethodNotAllowed
-        | ProblemCode::ValueTooLarge
-        | ProblemCode::KeyTooLong
-        | ProblemCode::UnsupportedMediaType
-        | ProblemCode::HeadersTooLarge
-        | ProblemCode::TlsRequired
-        | ProblemCode::NotImplemented => Exit::Usage,
-        ProblemCode::NotFound
-        | ProblemCode::NoSuchRoute
-        | ProblemCode::NoSuchToken
-        | ProblemCode::NoSuchNode
-        | ProblemCode::NoSuchPlan
-        | ProblemCode::NoSuchEpoch
-        | ProblemCode::NoSuchPartition => Exit::NotFound,
-        ProblemCode::Conflict
-        | ProblemCode::ReadOnly
-        | ProblemCode::AlreadyInitialised
-        | ProblemCode::NameTaken
-        | ProblemCode::RequestInFlight
-        | ProblemCode::PreconditionFailed
-        | ProblemCode::StalePlan
-        | ProblemCode::TokenTooOld
-        | ProblemCode::PlanRefused
-        | ProblemCode::PlanUnderWay
-        | ProblemCode::WrongPhase
-        | ProblemCode::IdempotencyKeyReused
-        | ProblemCode::NotANumber
-        | ProblemCode::Overflow => Exit::Conflict,
-        ProblemCode::Unauthenticated
-        | ProblemCode::Forbidden
-        | ProblemCode::ForeignSite
-        | ProblemCode::Barred => Exit::Auth,
-        ProblemCode::NotLeader
-        | ProblemCode::NoLeader
-        | ProblemCode::Overloaded
-        | ProblemCode::NotAudited
-        | ProblemCode::RateLimited
-        | ProblemCode::ClusterNotInitialised
-        | ProblemCode::ShuttingDown
-        | ProblemCode::NodeUnreachable
-        | ProblemCode::RequestTimeout
-        | ProblemCode::DiskFull => Exit::Unreachable,
-        ProblemCode::OutcomeUnknown => Exit::Unknown,
-        ProblemCode::Internal | ProblemCode::Unrecognised => Exit::CheckFailed,
-    }
 }
 
 fn one_line(text: &str) -> String {

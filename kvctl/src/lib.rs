@@ -3,7 +3,6 @@
 //! Data goes to stdout and everything else to stderr. The exit code identifies the kind of failure.
 
 mod backups;
-mod bulk;
 mod cli;
 mod commands;
 mod credentials;

@@ -20,8 +20,8 @@ use std::future::{Future, pending};
 use std::pin::pin;
 
 use kvapi::Client;
+use kvapi::moment::now_ms;
 
-use crate::backups::now_ms;
 use crate::backups::restore::{VERSIONS_SINCE, encoded};
 use crate::backups::source::Source;
 use crate::exit::{Exit, Failure};

@@ -2,10 +2,10 @@
 
 mod table;
 
-use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
 
 pub use kvapi::moment::utc;
+pub use kvapi::words::{count, printable, shortened};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
@@ -110,33 +110,6 @@ pub fn red(text: &str) -> String {
         true => format!("\x1b[31m{text}\x1b[39m"),
         false => text.to_owned(),
     }
-}
-
-/// A text cut to this many characters, if it is longer.
-pub fn shortened(text: &str, characters_max: usize) -> String {
-    if text.chars().count() <= characters_max {
-        return text.to_owned();
-    }
-    let kept: String = text.chars().take(characters_max.saturating_sub(3)).collect();
-    format!("{}...", kept.trim_end())
-}
-
-/// Bytes on one line: what would end it, and what is no text, is escaped.
-pub fn printable(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            match letter {
-                '\\' => text.push_str("\\\\"),
-                letter if letter.is_control() => text.extend(letter.escape_default()),
-                letter => text.push(letter),
-            }
-        }
-        for byte in chunk.invalid() {
-            write!(text, "\\x{byte:02x}").expect("writing to a string cannot fail");
-        }
-    }
-    text
 }
 
 /// A number of bytes for people.
@@ -244,14 +217,6 @@ fn is_coloured() -> bool {
     !is_refused && io::stdout().is_terminal()
 }
 
-/// `1 zone`, `3 zones`.
-pub fn count(number: impl Into<u64>, thing: &str) -> String {
-    match number.into() {
-        1 => format!("1 {thing}"),
-        number => format!("{number} {thing}s"),
-    }
-}
-
 /// A time for people: seconds, minutes, hours or days.
 pub fn span(milliseconds: u64) -> String {
     match milliseconds.div_ceil(1000) {
@@ -265,21 +230,6 @@ pub fn span(milliseconds: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn long_texts_are_cut_and_say_so() {
-        assert_eq!(
-            (shortened("abcdef", 6), shortened("abcdefg", 6)),
-            ("abcdef".into(), "abc...".into())
-        );
-    }
-
-    #[test]
-    fn every_key_and_value_stands_on_one_line() {
-        assert_eq!(printable("grüße/1".as_bytes()), "grüße/1");
-        assert_eq!(printable(b"a\tb\nc\\"), "a\\tb\\nc\\\\");
-        assert_eq!(printable(b"\xff\x00k"), "\\xff\\u{0}k");
-    }
 
     #[test]
     fn amounts_have_the_unit_that_suits_them() {

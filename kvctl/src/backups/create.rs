@@ -7,6 +7,7 @@ use backup::layout::{RANGE_BYTES_MAX, name_and_bytes};
 use backup::{Cutter, Manifest, PartitionPoint, RangeContent};
 use futures_util::{StreamExt, stream};
 use kvapi::claim::MIRROR_KEY;
+use kvapi::moment::now_ms;
 use kvapi::{Client, GetOptions};
 use tokio::task::JoinHandle;
 
@@ -15,7 +16,7 @@ use super::restore::refuse_unfinished_restore;
 use super::running::{Running, Work};
 use super::source::{Fetched, Source, Unread};
 use super::target::Target;
-use super::{Chunks, load, manifest_path, names, now_ms};
+use super::{Chunks, load, manifest_path, names};
 use crate::exit::{Exit, Failure};
 use crate::interrupts::unless_interrupted;
 use crate::output;

@@ -8,10 +8,10 @@ use backup::{Content, ContentDigest, Item, Manifest};
 use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use kvapi::claim::{Claim, RESTORE_KEY as MARKER};
+use kvapi::moment::now_ms;
 use kvapi::{Client, GetOptions, Precondition, ProblemCode, PutOptions, ScanOptions};
 use serde::{Deserialize, Serialize};
 
-use super::now_ms;
 use super::ranges::{self, Damage};
 use super::source::Source;
 use super::target::Target;

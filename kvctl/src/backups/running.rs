@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
+use kvapi::moment::now_ms;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 
-use super::now_ms;
 use super::target::Target;
 use crate::exit::{Exit, Failure};
 use crate::output;

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 
 use kvapi::Ttl;
 use kvapi::batch::{BATCH_OPS_MAX, BatchOp, OpKind, TtlField};
+use kvapi::bulk;
+use kvapi::moment::now_ms;
 use kvapi::paths::encode_key64;
 use tokio::sync::mpsc;
 
-use crate::backups::now_ms;
-use crate::bulk;
 use crate::commands::export::{Line, is_marker};
 use crate::exit::Failure;
 use crate::globals::Globals;

@@ -2,6 +2,7 @@
 
 mod show;
 
+use kvapi::ErrorKind;
 use kvapi::plans::{
     ApplyRequest, Done, DraftAnswer, PLAN_APPLY_PATH, PLAN_CLEAR_PATH, PLAN_PATH, PlanAnswer,
     PlanPreview,
@@ -9,7 +10,7 @@ use kvapi::plans::{
 use serde_json::json;
 
 use crate::commands::migrate;
-use crate::exit::{Exit, Failure, of_rule};
+use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::interrupts::Interrupts;
 use crate::output::{self, Format, confirm_or_interrupt, note};
@@ -116,7 +117,7 @@ pub async fn start(
 ) -> Result<PlanAnswer, Failure> {
     if let Some(refusal) = &draft.refusal {
         let message = format!("{}: {}", refusal.code, refusal.detail);
-        return Err(Failure::new(of_rule(&refusal.code), message));
+        return Err(Failure::new(ErrorKind::of_rule(&refusal.code).into(), message));
     }
     let Some(preview) = &draft.preview else {
         let failure = Failure::new(Exit::NotFound, "no changes are staged");

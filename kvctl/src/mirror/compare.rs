@@ -8,13 +8,13 @@ use std::cmp::Ordering;
 use backup::{Item, Sorted};
 use futures_util::future::try_join_all;
 use kvapi::batch::{BatchOp, OpKind};
+use kvapi::bulk;
 use kvapi::paths::encode_key64;
 use placement::{PartitionBits, PartitionId};
 
 use super::claim::Claim;
 use super::copy::until;
 use super::{Mirror, Side, Stop, changes::Changes, claim};
-use crate::bulk;
 use crate::exit::{Exit, Failure};
 use crate::progress::Progress;
 

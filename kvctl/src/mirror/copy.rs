@@ -6,12 +6,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, TryStreamExt};
 use kvapi::batch::{BatchOp, BatchRequest, OpKind, OpResult, TtlField};
+use kvapi::bulk;
 use kvapi::paths::encode_key64;
 use kvapi::{GetOptions, Ttl};
 use tokio::time::sleep;
 
 use super::Mirror;
-use crate::bulk;
 use crate::exit::{Exit, Failure};
 use crate::output;
 
@@ -39,7 +39,7 @@ impl Mirror {
 
     /// Writes to the second cluster, for as long as it takes.
     pub async fn write(&self, ops: Vec<BatchOp>) -> Result<(), Failure> {
-        let write = async || bulk::execute(&self.writer(), ops.clone()).await;
+        let write = async || Ok(bulk::execute(&self.writer(), ops.clone()).await?);
         patiently(&self.to.name, write).await
     }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use backup::{ContentDigest, Item};
 use kvapi::client::Contents;
+use kvapi::moment::now_ms;
 use kvapi::upkeep::{READ_ONLY_PATH, ReadOnlyAnswer, ReadOnlyRequest};
 use tokio::time::timeout;
 
@@ -15,7 +16,6 @@ use super::changes::Changes;
 use super::claim::Claim;
 use super::lag::Lag;
 use super::{Mirror, Stop};
-use crate::backups::now_ms;
 use crate::exit::{Exit, Failure};
 use crate::output;
 

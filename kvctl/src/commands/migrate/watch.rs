@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use kvapi::Client;
+use kvapi::moment::now_ms;
 use kvapi::plans::{MoveStage, PlanPhase, PlanRecord};
 
 use super::find;
-use crate::backups::now_ms;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::interrupts::Interrupts;

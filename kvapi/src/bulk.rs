@@ -1,12 +1,10 @@
-//! Storing many keys at a time: in batches, and long values alone.
+//! Writes many keys: small values in batches, and large values one at a time.
 
-use kvapi::batch::{
+use crate::batch::{
     BATCH_OPS_MAX, BatchOp, BatchRequest, OpKind, OpResult, TtlField, decode_base64,
 };
-use kvapi::paths::encode_key64;
-use kvapi::{Client, ClientError, PutOptions, Ttl};
-
-use crate::exit::Failure;
+use crate::paths::encode_key64;
+use crate::{Client, ClientError, PutOptions, Ttl};
 
 /// Bytes of values in base64 that are sent at once.
 const BATCH_BYTES: usize = 2 << 20;
@@ -19,7 +17,7 @@ pub fn op(kind: OpKind, key: &[u8]) -> BatchOp {
 }
 
 /// Executes puts and deletions in their order, so that of two for one key the later one counts.
-pub async fn execute(client: &Client, ops: Vec<BatchOp>) -> Result<(), Failure> {
+pub async fn execute(client: &Client, ops: Vec<BatchOp>) -> Result<(), ClientError> {
     let (mut batch, mut bytes) = (Vec::new(), 0);
     for op in ops {
         let length = op.value_b64.as_ref().map_or(0, String::len);
@@ -39,7 +37,7 @@ pub async fn execute(client: &Client, ops: Vec<BatchOp>) -> Result<(), Failure> 
     execute_batch(client, batch).await
 }
 
-async fn put_alone(client: &Client, op: BatchOp) -> Result<(), Failure> {
+async fn put_alone(client: &Client, op: BatchOp) -> Result<(), ClientError> {
     let key = op.key_bytes().unwrap_or_default();
     let value = op.value_b64.as_deref().and_then(decode_base64).unwrap_or_default();
     let ttl = match op.ttl {
@@ -52,18 +50,18 @@ async fn put_alone(client: &Client, op: BatchOp) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn execute_batch(client: &Client, ops: Vec<BatchOp>) -> Result<(), Failure> {
+async fn execute_batch(client: &Client, ops: Vec<BatchOp>) -> Result<(), ClientError> {
     if ops.is_empty() {
         return Ok(());
     }
-    let answer = client.batch(&BatchRequest { ops, atomic: false }).await?;
-    answer.results.into_iter().try_for_each(succeeded)
+    let response = client.batch(&BatchRequest { ops, atomic: false }).await?;
+    response.results.into_iter().try_for_each(succeeded)
 }
 
 /// Whether an operation had a problem.
-pub fn succeeded(result: OpResult) -> Result<(), Failure> {
+pub fn succeeded(result: OpResult) -> Result<(), ClientError> {
     match result.problem {
         None => Ok(()),
-        Some(problem) => Err(ClientError::Problem(Box::new(problem)).into()),
+        Some(problem) => Err(ClientError::Problem(Box::new(problem))),
     }
 }
