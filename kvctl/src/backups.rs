@@ -4,10 +4,10 @@
 mod bucket;
 pub mod create;
 mod folder;
+pub mod lock;
 pub mod prune;
 pub mod ranges;
 pub mod restore;
-pub mod running;
 pub mod source;
 pub mod target;
 pub mod verify;

@@ -11,9 +11,9 @@ use kvapi::moment::now_ms;
 use kvapi::{Client, GetOptions};
 use tokio::task::JoinHandle;
 
+use super::lock::{Lock, Work};
 use super::ranges::{self, WrittenRange};
 use super::restore::refuse_unfinished_restore;
-use super::running::{Running, Work};
 use super::source::{Fetched, Source, Unread};
 use super::target::Target;
 use super::{Chunks, load, manifest_path, names};
@@ -57,7 +57,7 @@ pub async fn create(source: Source, target: &Target, options: Options) -> Result
         Err(failure) if source.stale && failure.exit == Exit::Unreachable => {}
         checked => checked?,
     }
-    let running = Running::begin(target, Work::Create).await?;
+    let lock = Lock::acquire(target, Work::Create).await?;
     let work = async {
         let mut manifest = Manifest::new(String::new(), now_ms());
         let mut written = 0;
@@ -125,7 +125,7 @@ pub async fn create(source: Source, target: &Target, options: Options) -> Result
         while ranges.take_first(&mut manifest, &mut written).await? {}
         progress.end();
         manifest.ended_ms = now_ms();
-        let name = publish(target, &running, &manifest).await?;
+        let name = publish(target, &lock, &manifest).await?;
         Ok(Created { name, manifest, written })
     };
     let left = || {
@@ -133,7 +133,7 @@ pub async fn create(source: Source, target: &Target, options: Options) -> Result
             .with_hint("run the same command again; it reuses the chunks already written")
     };
     let created = unless_interrupted(work, left).await;
-    if let (Err(failure), Ok(_)) = (running.end().await, &created) {
+    if let (Err(failure), Ok(_)) = (lock.release().await, &created) {
         output::note(&failure.message);
     }
     created
@@ -215,16 +215,12 @@ impl Writer {
 }
 
 /// Makes it a backup: all of its chunks are there and durable.
-async fn publish(
-    target: &Target,
-    running: &Running,
-    manifest: &Manifest,
-) -> Result<String, Failure> {
+async fn publish(target: &Target, lock: &Lock, manifest: &Manifest) -> Result<String, Failure> {
     let (name, bytes) = name_and_bytes(manifest, &output::utc(manifest.began_ms));
     let path = manifest_path(&name);
     target.write(&path, bytes.into()).await?;
     // Whoever deletes chunks looks for notes first and for manifests then: who still has a note was seen.
-    if running.is_valid().await? {
+    if lock.is_valid().await? {
         return Ok(name);
     }
     target.delete(&path).await?;

@@ -6,7 +6,7 @@ use backup::ChunkId;
 use backup::retention::Retention;
 use serde::Serialize;
 
-use super::running::{Running, Work};
+use super::lock::{Lock, Work};
 use super::target::Target;
 use super::{Chunks, chunk_path, load, manifest_path, names};
 use crate::exit::{Exit, Failure};
@@ -42,9 +42,9 @@ pub async fn prune(
         return sweep(target, retention, None).await;
     }
     target.make_room().await?;
-    let running = Running::begin(target, Work::Prune).await?;
-    let pruned = sweep(target, retention, Some(&running)).await;
-    running.end().await?;
+    let lock = Lock::acquire(target, Work::Prune).await?;
+    let pruned = sweep(target, retention, Some(&lock)).await;
+    lock.release().await?;
     pruned
 }
 
@@ -52,9 +52,9 @@ pub async fn prune(
 async fn sweep(
     target: &Target,
     retention: Retention,
-    running: Option<&Running>,
+    lock: Option<&Lock>,
 ) -> Result<Pruned, Failure> {
-    if running.is_some() {
+    if lock.is_some() {
         target.delete_unfinished().await?;
     }
     let there = Chunks::of(target).await?;
@@ -87,7 +87,7 @@ async fn sweep(
             }
         }
     }
-    if running.is_some() {
+    if lock.is_some() {
         // First, so that no backup is left without its chunks.
         for name in &pruned.deleted {
             target.delete(&manifest_path(name)).await?;
@@ -100,8 +100,8 @@ async fn sweep(
         }
         pruned.chunks += 1;
         pruned.bytes += bytes;
-        let Some(running) = running else { continue };
-        if !running.is_valid().await? {
+        let Some(lock) = lock else { continue };
+        if !lock.is_valid().await? {
             let message = "pruning stalled for more than 15 minutes and lost its lock";
             return Err(Failure::new(Exit::Conflict, message).with_hint("run the command again"));
         }
@@ -119,18 +119,18 @@ fn chosen(retention: Retention, backups: Vec<&Kept>) -> BTreeSet<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backups::running::{Note, notes};
+    use crate::backups::lock::{LockInfo, locks};
 
     #[tokio::test]
     async fn one_that_stood_still_deletes_no_chunk_of_a_backup_that_went_ahead() {
         let folder = tempfile::tempdir().unwrap();
         let target = Target::open(folder.path()).unwrap();
-        let pruning = Running::begin(&target, Work::Prune).await.unwrap();
-        let (path, note) = notes(&target).await.unwrap().remove(0);
-        let old = serde_json::to_vec(&Note { seen_ms: 0, ..note }).unwrap();
+        let pruning = Lock::acquire(&target, Work::Prune).await.unwrap();
+        let (path, note) = locks(&target).await.unwrap().remove(0);
+        let old = serde_json::to_vec(&LockInfo { seen_ms: 0, ..note }).unwrap();
         target.write(&path, old.into()).await.unwrap();
 
-        let _backup = Running::begin(&target, Work::Create).await.unwrap();
+        let _backup = Lock::acquire(&target, Work::Create).await.unwrap();
         let chunk = backup::ChunkFile::pack(&[]);
         target.write(&chunk_path(chunk.id), chunk.bytes).await.unwrap();
         let retention = Retention { last: 1, daily: 0, weekly: 0 };

@@ -10,8 +10,8 @@ use comfy_table::Cell;
 use serde::Serialize;
 
 use crate::backups::create::{Options, create};
+use crate::backups::lock::{LockInfo, locks};
 use crate::backups::prune::{Pruned, prune};
-use crate::backups::running::{Note, notes};
 use crate::backups::source::Source;
 use crate::backups::target::Target;
 use crate::backups::verify::{Known, verify};
@@ -206,7 +206,7 @@ async fn make(globals: &Globals, args: CreateArgs) -> Result<(), Failure> {
 struct Listed {
     backups: Vec<Told>,
     damaged: Vec<Damaged>,
-    unfinished: Vec<Note>,
+    unfinished: Vec<LockInfo>,
 }
 
 /// A backup that cannot be restored as it is.
@@ -260,12 +260,12 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn unfinished(target: &Target) -> Result<Vec<Note>, Failure> {
-    Ok(notes(target).await?.into_iter().map(|(_, note)| note).collect())
+async fn unfinished(target: &Target) -> Result<Vec<LockInfo>, Failure> {
+    Ok(locks(target).await?.into_iter().map(|(_, note)| note).collect())
 }
 
 /// Tells of somebody at work, or of a process that was killed: what it left is no backup.
-fn tell_unfinished(note: &Note) {
+fn tell_unfinished(note: &LockInfo) {
     let (what, began, seen) = (note.work.in_words(), utc(note.began_ms), utc(note.seen_ms));
     output::note(&format!("unfinished: {what} since {began}, last active at {seen}"));
 }

@@ -1,8 +1,9 @@
-//! Who is at work in a target. Backups use chunks of earlier ones, so nobody may delete chunks while one is made.
+//! Lock files in a target. A backup reuses earlier chunks, so no prune may run at the same time.
 //!
-//! Whoever begins leaves a note, and then looks for others: of two that begin at once, at least one sees the other. A note is
-//! renewed while its process lives. One that was not for long is void, and whoever begins deletes it. A backup looks at the end
-//! whether its own is still there, and `prune` before each chunk that it deletes.
+//! A process writes its lock first and then lists the others, so of two processes that start
+//! together, at least one sees the other. A process renews its lock periodically, and deletes
+//! expired locks when it starts. A backup checks that it still holds its lock after it has written
+//! the manifest; a prune checks before it deletes each chunk.
 
 use std::time::Duration;
 
@@ -14,11 +15,11 @@ use super::target::Target;
 use crate::exit::{Exit, Failure};
 use crate::output;
 
-const NOTES: &str = "running";
+const LOCKS: &str = "running";
 /// How often a note is renewed.
-const RENEW_EVERY: Duration = Duration::from_secs(30);
+const RENEW_INTERVAL: Duration = Duration::from_secs(30);
 /// A process that has not renewed its note for so long is dead, even if the clocks of two machines differ.
-const VOID_AFTER_MS: u64 = 15 * 60 * 1000;
+const EXPIRY_MS: u64 = 15 * 60 * 1000;
 
 /// What is done in a target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +33,7 @@ pub enum Work {
 
 /// A note of somebody at work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Note {
+pub struct LockInfo {
     /// What is done.
     pub work: Work,
     /// Since when, in unix milliseconds.
@@ -41,37 +42,37 @@ pub struct Note {
     pub seen_ms: u64,
 }
 
-/// One's own note. It is taken back by [`Running::end`]; a process that is killed leaves it.
+/// One's own note. It is taken back by [`Lock::release`]; a process that is killed leaves it.
 #[derive(Debug)]
-pub struct Running {
+pub struct Lock {
     target: Target,
     path: String,
     renewing: JoinHandle<()>,
 }
 
-impl Note {
+impl LockInfo {
     /// Whether its process has ended without taking it back.
-    pub fn is_void(&self) -> bool {
-        self.seen_ms + VOID_AFTER_MS < now_ms()
+    pub fn is_expired(&self) -> bool {
+        self.seen_ms + EXPIRY_MS < now_ms()
     }
 }
 
-impl Running {
+impl Lock {
     /// Begins to work in a target, unless somebody does what excludes it.
-    pub async fn begin(target: &Target, work: Work) -> Result<Self, Failure> {
+    pub async fn acquire(target: &Target, work: Work) -> Result<Self, Failure> {
         let began_ms = now_ms();
         let name = format!(
             "{}-{:08x}",
             output::utc(began_ms).replace(['-', ':'], ""),
             rand::random::<u32>()
         );
-        let path = format!("{NOTES}/{name}");
+        let path = format!("{LOCKS}/{name}");
         write(target, &path, work, began_ms).await?;
         let renewing = {
             let (target, path) = (target.clone(), path.clone());
             tokio::spawn(async move {
                 loop {
-                    tokio::time::sleep(RENEW_EVERY).await;
+                    tokio::time::sleep(RENEW_INTERVAL).await;
                     let renewed = match target.read(&path).await {
                         // Who deleted it took this process for dead: it must not come back.
                         Ok(None) => return,
@@ -84,16 +85,16 @@ impl Running {
                 }
             })
         };
-        let running = Self { target: target.clone(), path, renewing };
+        let lock = Self { target: target.clone(), path, renewing };
         // A process that only stood still finds its note gone.
-        delete_void(target).await?;
-        let others = notes(target).await?.into_iter().filter(|(path, _)| *path != running.path);
-        let excluded = others.map(|(_, note)| note).find(|other| {
+        delete_expired(target).await?;
+        let others = locks(target).await?.into_iter().filter(|(path, _)| *path != lock.path);
+        let excluded = others.map(|(_, info)| info).find(|other| {
             // Backups do not disturb each other.
             (work, other.work) != (Work::Create, Work::Create)
         });
-        let Some(other) = excluded else { return Ok(running) };
-        running.end().await?;
+        let Some(other) = excluded else { return Ok(lock) };
+        lock.release().await?;
         let (what, since) = (other.work.in_words(), output::utc(other.began_ms));
         let message = format!("{what} in {target} since {since}; nothing was changed");
         let hint = "wait for it to finish; the lock of a killed process expires after 15 minutes";
@@ -106,7 +107,7 @@ impl Running {
     }
 
     /// Ends the work.
-    pub async fn end(self) -> Result<(), Failure> {
+    pub async fn release(self) -> Result<(), Failure> {
         self.renewing.abort();
         // So that it does not write the note again.
         let _ = self.renewing.await;
@@ -125,9 +126,9 @@ impl Work {
 }
 
 /// Takes back the notes of processes that ended without doing so.
-async fn delete_void(target: &Target) -> Result<(), Failure> {
-    for (path, note) in notes(target).await? {
-        if note.is_void() {
+async fn delete_expired(target: &Target) -> Result<(), Failure> {
+    for (path, info) in locks(target).await? {
+        if info.is_expired() {
             target.delete(&path).await?;
         }
     }
@@ -135,20 +136,20 @@ async fn delete_void(target: &Target) -> Result<(), Failure> {
 }
 
 /// All notes in a target, with their paths. What cannot be read counts as new.
-pub async fn notes(target: &Target) -> Result<Vec<(String, Note)>, Failure> {
-    let mut notes = Vec::new();
-    for file in target.list(NOTES).await? {
-        let path = format!("{NOTES}/{}", file.name);
+pub async fn locks(target: &Target) -> Result<Vec<(String, LockInfo)>, Failure> {
+    let mut locks = Vec::new();
+    for file in target.list(LOCKS).await? {
+        let path = format!("{LOCKS}/{}", file.name);
         if let Some(bytes) = target.read(&path).await? {
-            let unknown = Note { work: Work::Create, began_ms: now_ms(), seen_ms: now_ms() };
-            notes.push((path, serde_json::from_slice(&bytes).unwrap_or(unknown)));
+            let unknown = LockInfo { work: Work::Create, began_ms: now_ms(), seen_ms: now_ms() };
+            locks.push((path, serde_json::from_slice(&bytes).unwrap_or(unknown)));
         }
     }
-    Ok(notes)
+    Ok(locks)
 }
 
 async fn write(target: &Target, path: &str, work: Work, began_ms: u64) -> Result<(), Failure> {
-    let note = Note { work, began_ms, seen_ms: now_ms() };
-    let json = serde_json::to_vec(&note).expect("it has only strings and numbers");
+    let info = LockInfo { work, began_ms, seen_ms: now_ms() };
+    let json = serde_json::to_vec(&info).expect("it has only strings and numbers");
     target.write(path, json.into()).await
 }
