@@ -10,7 +10,7 @@ PROFILE := --release
 FAULTS := --features kvnode/faults,integration-tests/faults
 # Optimising these crates takes longer than their tests do without.
 unoptimised = $(foreach crate,$(1),--config profile.release.package.$(crate).opt-level=0)
-UNIT := --workspace $(FAULTS) --locked $(call unoptimised,kvnode loadgen studies kvctl bench) --lib --bin bench --test model
+UNIT := --workspace $(FAULTS) --locked $(call unoptimised,kvnode archive loadgen studies kvctl bench) --lib --bin bench --test model
 # Most stories run the programs as they are released; only the node with deliberate faults is slower.
 STORIES := --workspace --features kvnode/faults --locked $(call unoptimised,kvnode integration-tests)
 DIR ?= ringkv-dev

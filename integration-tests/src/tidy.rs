@@ -28,6 +28,18 @@ mod tests {
     }
 
     #[test]
+    fn the_libraries_of_kvctl_parse_no_arguments_and_print_nothing() {
+        for name in ["archive", "loadgen", "studies"] {
+            assert!(!read(format!("{name}/Cargo.toml")).contains("clap"), "{name} depends on clap");
+            visit(&root().join(name).join("src"), &["rs"], &mut |path, text| {
+                for call in ["print!", "println!", "stdout()", "stderr()", "process::exit"] {
+                    assert!(!text.contains(call), "{} has {call}", path.display());
+                }
+            });
+        }
+    }
+
+    #[test]
     fn dependencies_between_crates_point_one_way() {
         let order = [
             "placement",
@@ -39,6 +51,7 @@ mod tests {
             "storage",
             "webui",
             "kvnode",
+            "archive",
             "loadgen",
             "studies",
             "kvctl",
@@ -66,9 +79,10 @@ mod tests {
                     "webui",
                 ],
             ),
+            ("archive", &["placement", "kvapi", "backup"]),
             ("loadgen", &["placement", "kvapi"]),
             ("studies", &["placement"]),
-            ("kvctl", &["placement", "kvapi", "backup", "loadgen", "studies"]),
+            ("kvctl", &["placement", "kvapi", "backup", "archive", "loadgen", "studies"]),
             ("bench", &["kvapi", "loadgen", "studies"]),
         ];
         for (name, allowed) in allowed {
@@ -82,7 +96,9 @@ mod tests {
 
     #[test]
     fn folders_of_a_crate_depend_on_each_other_in_one_direction() {
-        for name in ["kvcore", "kvredis", "storage", "kvnode", "loadgen", "studies", "kvctl"] {
+        for name in
+            ["kvcore", "kvredis", "storage", "kvnode", "archive", "loadgen", "studies", "kvctl"]
+        {
             let source = root().join(name).join("src");
             let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
             visit(&source, &["rs"], &mut |path, text| {
@@ -127,6 +143,7 @@ mod tests {
             "kvapi",
             "storage",
             "kvnode",
+            "archive",
             "loadgen",
             "studies",
             "kvctl",
@@ -196,6 +213,7 @@ mod tests {
             "kvapi",
             "storage",
             "kvnode",
+            "archive",
             "loadgen",
             "studies",
             "kvctl",

@@ -42,9 +42,20 @@ pub async fn unless_interrupted<T>(
     work: impl Future<Output = Result<T, Failure>>,
     left: impl FnOnce() -> Failure,
 ) -> Result<T, Failure> {
-    let mut interrupts = Interrupts::listen()?;
     tokio::select! {
+        biased;
+        failure = interruption(left) => Err(failure),
         done = work => done,
-        () = interrupts.next() => Err(left()),
+    }
+}
+
+/// Listens for signals from its first poll, and completes with `left` at the first signal.
+pub async fn interruption(left: impl FnOnce() -> Failure) -> Failure {
+    match Interrupts::listen() {
+        Ok(mut interrupts) => {
+            interrupts.next().await;
+            left()
+        }
+        Err(failure) => failure,
     }
 }

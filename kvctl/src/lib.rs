@@ -2,7 +2,6 @@
 //!
 //! Data goes to stdout and everything else to stderr. The exit code identifies the kind of failure.
 
-mod backups;
 mod cli;
 mod commands;
 mod credentials;
@@ -13,7 +12,6 @@ mod input;
 mod interrupts;
 mod libraries;
 mod listing;
-mod mirror;
 mod output;
 mod probe;
 mod progress;

@@ -2,11 +2,23 @@
 //! notes and progress go to stderr.
 
 use crate::exit::{Exit, Failure};
+use crate::output;
 use crate::progress::Progress;
 
 /// Reports notes and progress on stderr.
 #[derive(Debug)]
 pub struct Stderr;
+
+impl archive::Observer for Stderr {
+    fn note(&self, message: &str) {
+        output::note(message);
+    }
+
+    fn start(&self, total: usize, what: &'static str) -> archive::Counter {
+        let progress = Progress::new(total, what);
+        Box::new(move |done| progress.set(done))
+    }
+}
 
 impl studies::Observer for Stderr {
     fn start(&self, total: studies::Total, what: &'static str) -> studies::Counter {
@@ -15,6 +27,13 @@ impl studies::Observer for Stderr {
             studies::Total::Bytes(bytes) => Progress::of_bytes(Some(bytes), what),
         };
         Box::new(move |done| progress.add(done))
+    }
+}
+
+impl From<archive::Error> for Failure {
+    fn from(error: archive::Error) -> Self {
+        let (exit, message) = (error.kind().into(), error.to_string());
+        Self { exit, message, hint: error.into_hint(|cause| Self::from(cause).hint) }
     }
 }
 

@@ -4,22 +4,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use archive::{
+    CreateOptions, Entry, KnownRanges, LockInfo, Observer, Pruned, ReadOptions, Source, Target,
+};
 use backup::retention::Retention;
 use backup::{ContentDigest, Manifest};
 use comfy_table::Cell;
 use serde::Serialize;
 
-use crate::backups::create::{Options, create};
-use crate::backups::lock::{LockInfo, locks};
-use crate::backups::prune::{Pruned, prune};
-use crate::backups::source::Source;
-use crate::backups::target::Target;
-use crate::backups::verify::{Known, verify};
-use crate::backups::{self, Chunks};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::input::{parse_amount, parse_duration};
-use crate::interrupts::unless_interrupted;
+use crate::interrupts::{interruption, unless_interrupted};
+use crate::libraries::Stderr;
 use crate::listing::warn_of_missing;
 use crate::output::{self, Format, bytes, count, entry, utc};
 
@@ -109,15 +106,8 @@ struct PruneArgs {
 impl Reading {
     /// The cluster of the command line.
     pub fn source(self, globals: &Globals, stale: bool) -> Source {
-        Source {
-            client: globals.client(),
-            patience: self.patience,
-            bytes_per_second: self.rate,
-            stale,
-            lost: Arc::default(),
-            unreachable: Arc::default(),
-            temporary: std::env::temp_dir(),
-        }
+        let options = ReadOptions { timeout: self.patience, bytes_per_second: self.rate, stale };
+        Source::new(globals.client(), options)
     }
 }
 
@@ -173,10 +163,15 @@ impl Told {
 }
 
 async fn make(globals: &Globals, args: CreateArgs) -> Result<(), Failure> {
-    let target = Target::open_or_make(&args.target)?;
+    let target = Target::open_or_create(&args.target)?;
     let source = args.reading.source(globals, args.stale || args.partial);
-    let created =
-        create(source, &target, Options { is_full: args.full, is_partial: args.partial }).await?;
+    let options = CreateOptions { is_full: args.full, is_partial: args.partial };
+    let cancelled = interruption(|| {
+        Failure::interrupted("the backup was not created")
+            .with_hint("run the same command again; it reuses the chunks already written")
+    });
+    let observer: Arc<dyn Observer> = Arc::new(Stderr);
+    let created = archive::create(source, &target, options, &observer, cancelled).await?;
     let told = Told::new(created.name, &created.manifest, Some(created.written));
     warn_of_missing(&told.missing_partitions);
     if !told.stale_partitions.is_empty() {
@@ -217,17 +212,13 @@ struct Damaged {
 }
 
 async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
-    let chunks = Chunks::of(target).await?;
     let mut listed = Listed { backups: Vec::new(), damaged: Vec::new(), unfinished: Vec::new() };
     let mut rows = Vec::new();
-    for name in backups::names(target).await? {
-        let loaded = backups::load(target, &name).await?;
+    for Entry { name, manifest: loaded, chunks_missing } in archive::list(target).await? {
         let state = match &loaded {
             Err(reason) => Some(reason.clone()),
-            Ok(manifest) => {
-                let missing = chunks.missing(manifest);
-                (missing > 0).then(|| format!("{} missing", count(missing as u64, "chunk")))
-            }
+            Ok(_) => (chunks_missing > 0)
+                .then(|| format!("{} missing", count(chunks_missing as u64, "chunk"))),
         };
         let (records, size) = match &loaded {
             Ok(Manifest { content, .. }) => (content.records.to_string(), bytes(content.bytes)),
@@ -248,7 +239,7 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
         }
         listed.damaged.extend(state.map(|reason| Damaged { name, reason }));
     }
-    listed.unfinished = unfinished(target).await?;
+    listed.unfinished = archive::unfinished(target).await?;
     if globals.output == Format::Json {
         return output::json(&listed);
     }
@@ -260,34 +251,30 @@ async fn list(globals: &Globals, target: &Target) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn unfinished(target: &Target) -> Result<Vec<LockInfo>, Failure> {
-    Ok(locks(target).await?.into_iter().map(|(_, note)| note).collect())
-}
-
 /// Tells of somebody at work, or of a process that was killed: what it left is no backup.
-fn tell_unfinished(note: &LockInfo) {
-    let (what, began, seen) = (note.work.in_words(), utc(note.began_ms), utc(note.seen_ms));
+fn tell_unfinished(lock: &LockInfo) {
+    let (what, began, seen) = (lock.work.describe(), utc(lock.began_ms), utc(lock.seen_ms));
     output::note(&format!("unfinished: {what} since {began}, last active at {seen}"));
 }
 
 async fn check(globals: &Globals, target: &Target, name: Option<String>) -> Result<(), Failure> {
     let names = match name {
         Some(name) => vec![name],
-        None => backups::names(target).await?,
+        None => archive::names(target).await?,
     };
-    unfinished(target).await?.iter().for_each(tell_unfinished);
+    archive::unfinished(target).await?.iter().for_each(tell_unfinished);
     if names.is_empty() {
         let message = format!("no backups found in {target}");
         let hint = format!("kvctl backup create {target}");
         return Err(Failure::new(Exit::NotFound, message).with_hint(hint));
     }
-    let (mut known, mut damaged, mut rows) = (Known::new(), Vec::new(), Vec::new());
+    let (mut known, mut damaged, mut rows) = (KnownRanges::new(), Vec::new(), Vec::new());
     for name in &names {
-        let found = match backups::load(target, name).await? {
+        let found = match archive::load(target, name).await? {
             Err(reason) => vec![reason],
             Ok(manifest) => {
                 warn_of_missing(&manifest.missing_partitions);
-                let verified = verify(target, &manifest, &mut known).await?;
+                let verified = archive::verify(target, &manifest, &mut known, &Stderr).await?;
                 let lost = verified.records_lost;
                 let affected = (lost > 0).then(|| format!("{lost} records affected"));
                 let damages = verified.damages.iter().map(ToString::to_string);
@@ -321,7 +308,8 @@ async fn delete_old(globals: &Globals, args: PruneArgs) -> Result<(), Failure> {
             "specify which backups to keep, such as --keep-last 3 --keep-daily 7 --keep-weekly 4";
         return Err(Failure::usage(message));
     }
-    let mut pruned = prune(&target, retention, true).await?;
+    let observer: Arc<dyn Observer> = Arc::new(Stderr);
+    let mut pruned = archive::prune(&target, retention, true, &observer).await?;
     if !args.dry_run && (!pruned.deleted.is_empty() || pruned.chunks > 0) {
         let deleted = count(pruned.deleted.len() as u64, "backup");
         let consequence = format!(
@@ -330,7 +318,7 @@ async fn delete_old(globals: &Globals, args: PruneArgs) -> Result<(), Failure> {
             count(pruned.kept.len() as u64, "backup")
         );
         output::confirm(&consequence, args.yes)?;
-        pruned = prune(&target, retention, false).await?;
+        pruned = archive::prune(&target, retention, false, &observer).await?;
     }
     match globals.output {
         Format::Json => output::json(&pruned),

@@ -5,11 +5,10 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::PathBuf;
 
-use kvapi::Ttl;
 use kvapi::batch::{BATCH_OPS_MAX, BatchOp, OpKind, TtlField};
-use kvapi::bulk;
 use kvapi::moment::now_ms;
 use kvapi::paths::encode_key64;
+use kvapi::{Ttl, bulk};
 use tokio::sync::mpsc;
 
 use crate::commands::export::{Line, is_marker};

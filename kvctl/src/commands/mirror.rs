@@ -1,13 +1,15 @@
 //! `kvctl mirror`: copies a live cluster into another one, which follows it until applications are switched.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use archive::{CutOver, Mirror, Side};
 use serde::Serialize;
 
 use crate::commands::backup::Reading;
 use crate::exit::Failure;
 use crate::globals::Globals;
-use crate::mirror::{CutOver, Mirror, Side};
+use crate::libraries::Stderr;
 use crate::output::{self, Format, entry};
 
 /// A node may need this long for what it stores: its disk has much to do.
@@ -51,17 +53,13 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let Args { from, to, cut_over, after_recovery, reading } = args;
     let globals = Globals { timeout: globals.timeout.max(TIMEOUT_MIN), ..globals.clone() };
     let side = async |name: &str| {
-        let source = reading.source(&globals.of_cluster(name)?, false).pin().await?;
-        Ok::<_, Failure>(Side { name: name.to_owned(), source })
+        let source = reading.source(&globals.of_cluster(name)?, false);
+        Ok::<_, Failure>(Side::connect(name, source).await?)
     };
-    let mirror = Mirror {
-        from: side(&from).await?,
-        to: side(&to).await?,
-        run: rand::random(),
-        after_recovery,
-    };
+    let mirror =
+        Mirror::new(side(&from).await?, side(&to).await?, after_recovery, Arc::new(Stderr));
     if !cut_over {
-        return mirror.follow().await;
+        return Ok(mirror.follow().await?);
     }
     let CutOver { paused, paused_before, compared, last } = mirror.cut_over().await?;
     let told = Told {
@@ -84,8 +82,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             .concat(),
         )?,
     }
-    let same = last.compare().await.map_err(|failure| {
-        failure.with_hint(format!(
+    let same = last.compare().await.map_err(|error| {
+        Failure::from(error).with_hint(format!(
             "{from} has all data up to the cutover; to return to it, run `kvctl read-only off` \
              there"
         ))

@@ -3,15 +3,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use archive::{RestoreOptions, Target};
 use serde::Serialize;
 
-use crate::backups::restore::{Order, restore};
-use crate::backups::target::Target;
-use crate::backups::{self};
 use crate::commands::backup::Reading;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::interrupts::unless_interrupted;
+use crate::libraries::Stderr;
 use crate::listing::warn_of_missing;
 use crate::output::{self, Format, bytes, entry};
 
@@ -47,7 +46,7 @@ struct Told<'a> {
 /// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let target = Target::open(&args.target)?;
-    let (name, manifest) = backups::one(&target, args.name.as_deref()).await?;
+    let (name, manifest) = archive::find(&target, args.name.as_deref()).await?;
     let globals = Globals { timeout: globals.timeout.max(TIMEOUT_MIN), ..globals.clone() };
     let source = args.reading.source(&globals, false);
     output::note(&format!(
@@ -56,12 +55,13 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         output::utc(manifest.began_ms)
     ));
     let (target, name, manifest) = (&target, &name[..], &manifest);
-    let order = Order { target, name, manifest, skip_damaged: args.skip_damaged };
+    let options = RestoreOptions { target, name, manifest, skip_damaged: args.skip_damaged };
     let left = || {
         Failure::interrupted("the restore is incomplete")
             .with_hint("run the same command again to resume")
     };
-    let restored = unless_interrupted(restore(&source, order), left).await?;
+    let restoring = async { Ok(archive::restore(&source, options, &Stderr).await?) };
+    let restored = unless_interrupted(restoring, left).await?;
     let told = Told {
         backup: name,
         records: restored.content.records,

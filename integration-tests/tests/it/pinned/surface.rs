@@ -121,7 +121,7 @@ async fn the_routes_json_fields_error_codes_and_metrics_of_the_release_still_exi
 #[test]
 fn the_names_that_no_binary_lists_are_still_in_the_source() -> anyhow::Result<()> {
     let mut source = String::new();
-    for name in ["kvapi", "kvctl", "kvnode", "loadgen", "storage", "studies"] {
+    for name in ["archive", "kvapi", "kvctl", "kvnode", "loadgen", "storage", "studies"] {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         read_source(&root.join(name).join("src"), &mut source)?;
     }

@@ -1,15 +1,17 @@
-//! Deleting old backups, and the chunks that no other one needs.
+//! Deletes old backups, and the chunks that no remaining backup references.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use backup::ChunkId;
+use backup::layout::{chunk_path, manifest_path};
 use backup::retention::Retention;
 use serde::Serialize;
 
+use super::catalog::{Chunks, load, names};
 use super::lock::{Lock, Work};
 use super::target::Target;
-use super::{Chunks, chunk_path, load, manifest_path, names};
-use crate::exit::{Exit, Failure};
+use crate::{Error, Observer};
 
 /// What is to be deleted, or was.
 #[derive(Debug, Default, Serialize)]
@@ -25,7 +27,7 @@ pub struct Pruned {
 }
 
 /// A backup, and what it needs.
-struct Kept {
+struct Candidate {
     name: String,
     made_at_ms: u64,
     chunks: Vec<ChunkId>,
@@ -36,41 +38,42 @@ struct Kept {
 pub async fn prune(
     target: &Target,
     retention: Retention,
-    is_only_a_look: bool,
-) -> Result<Pruned, Failure> {
-    if is_only_a_look {
+    is_dry_run: bool,
+    observer: &Arc<dyn Observer>,
+) -> Result<Pruned, Error> {
+    if is_dry_run {
         return sweep(target, retention, None).await;
     }
-    target.make_room().await?;
-    let lock = Lock::acquire(target, Work::Prune).await?;
+    target.free_reserve().await?;
+    let lock = Lock::acquire(target, Work::Prune, observer).await?;
     let pruned = sweep(target, retention, Some(&lock)).await;
     lock.release().await?;
     pruned
 }
 
-/// Changes nothing without a note.
+/// Changes nothing without a lock.
 async fn sweep(
     target: &Target,
     retention: Retention,
     lock: Option<&Lock>,
-) -> Result<Pruned, Failure> {
+) -> Result<Pruned, Error> {
     if lock.is_some() {
         target.delete_unfinished().await?;
     }
-    let there = Chunks::of(target).await?;
-    let mut by_cluster: BTreeMap<String, Vec<Kept>> = BTreeMap::new();
+    let stored = Chunks::of(target).await?;
+    let mut by_cluster: BTreeMap<String, Vec<Candidate>> = BTreeMap::new();
     for name in names(target).await? {
         let manifest = load(target, &name).await?.map_err(|reason| {
             // What it needs is not known, so nothing can be deleted.
             let message = format!("cannot read the manifest of backup {name}: {reason}");
             let hint =
                 format!("delete {target}/{} if you do not need this backup", manifest_path(&name));
-            Failure::new(Exit::CheckFailed, message).with_hint(hint)
+            Error::other(message).with_hint(hint)
         })?;
         let chunks = manifest.ranges.iter().flat_map(|range| &range.chunks);
         let chunks = chunks.map(|chunk| chunk.id).collect();
-        let is_complete = there.missing(&manifest) == 0 && manifest.missing_partitions.is_empty();
-        let backup = Kept { name, made_at_ms: manifest.began_ms, chunks, is_complete };
+        let is_complete = stored.missing(&manifest) == 0 && manifest.missing_partitions.is_empty();
+        let backup = Candidate { name, made_at_ms: manifest.began_ms, chunks, is_complete };
         by_cluster.entry(manifest.cluster).or_default().push(backup);
     }
     let (mut pruned, mut needed) = (Pruned::default(), BTreeSet::new());
@@ -78,7 +81,7 @@ async fn sweep(
         // A backup that lacks chunks or partitions never displaces a complete one.
         let mut kept = chosen(retention, backups.iter().collect());
         kept.extend(chosen(retention, backups.iter().filter(|it| it.is_complete).collect()));
-        for Kept { name, chunks, .. } in backups {
+        for Candidate { name, chunks, .. } in backups {
             if kept.contains(&name) {
                 needed.extend(chunks);
                 pruned.kept.push(name);
@@ -93,7 +96,7 @@ async fn sweep(
             target.delete(&manifest_path(name)).await?;
         }
     }
-    for (name, bytes) in there.0 {
+    for (name, bytes) in stored.0 {
         let Ok(id) = name.parse() else { continue };
         if needed.contains(&id) {
             continue;
@@ -103,7 +106,7 @@ async fn sweep(
         let Some(lock) = lock else { continue };
         if !lock.is_valid().await? {
             let message = "pruning stalled for more than 15 minutes and lost its lock";
-            return Err(Failure::new(Exit::Conflict, message).with_hint("run the command again"));
+            return Err(Error::conflict(message).with_hint("run the command again"));
         }
         target.delete(&chunk_path(id)).await?;
     }
@@ -111,7 +114,7 @@ async fn sweep(
 }
 
 /// The names of those that are to be kept of some backups.
-fn chosen(retention: Retention, backups: Vec<&Kept>) -> BTreeSet<String> {
+fn chosen(retention: Retention, backups: Vec<&Candidate>) -> BTreeSet<String> {
     let made_at_ms: Vec<u64> = backups.iter().map(|it| it.made_at_ms).collect();
     retention.kept(&made_at_ms).into_iter().map(|place| backups[place].name.clone()).collect()
 }
@@ -119,23 +122,36 @@ fn chosen(retention: Retention, backups: Vec<&Kept>) -> BTreeSet<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backups::lock::{LockInfo, locks};
+    use crate::lock::{LockInfo, locks};
+    use kvapi::ErrorKind;
+
+    #[derive(Debug)]
+    struct Silent;
+
+    impl Observer for Silent {
+        fn note(&self, _: &str) {}
+
+        fn start(&self, _: usize, _: &'static str) -> crate::Counter {
+            Box::new(drop)
+        }
+    }
 
     #[tokio::test]
     async fn one_that_stood_still_deletes_no_chunk_of_a_backup_that_went_ahead() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = Target::open(folder.path()).unwrap();
-        let pruning = Lock::acquire(&target, Work::Prune).await.unwrap();
-        let (path, note) = locks(&target).await.unwrap().remove(0);
-        let old = serde_json::to_vec(&LockInfo { seen_ms: 0, ..note }).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let target = Target::open(directory.path()).unwrap();
+        let observer: Arc<dyn Observer> = Arc::new(Silent);
+        let pruning = Lock::acquire(&target, Work::Prune, &observer).await.unwrap();
+        let (path, info) = locks(&target).await.unwrap().remove(0);
+        let old = serde_json::to_vec(&LockInfo { seen_ms: 0, ..info }).unwrap();
         target.write(&path, old.into()).await.unwrap();
 
-        let _backup = Lock::acquire(&target, Work::Create).await.unwrap();
+        let _backup = Lock::acquire(&target, Work::Create, &observer).await.unwrap();
         let chunk = backup::ChunkFile::pack(&[]);
         target.write(&chunk_path(chunk.id), chunk.bytes).await.unwrap();
         let retention = Retention { last: 1, daily: 0, weekly: 0 };
         let stopped = sweep(&target, retention, Some(&pruning)).await.unwrap_err();
-        assert_eq!(stopped.exit, Exit::Conflict);
+        assert_eq!(stopped.kind, ErrorKind::Conflict);
         assert_eq!(Chunks::of(&target).await.unwrap().0.len(), 1);
     }
 }

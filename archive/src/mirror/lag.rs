@@ -1,26 +1,25 @@
-//! How far the mirror is behind, for people.
+//! Tracks the replication lag and reports it periodically.
 
 use std::time::Duration;
 
+use kvapi::words;
 use tokio::time::{Instant, sleep_until};
 
-use crate::output;
-
 /// How often that is told.
-const TELL_EVERY: Duration = Duration::from_secs(10);
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How far the mirror was behind since that was last told.
 #[derive(Debug)]
 pub struct Lag {
     copied: usize,
     longest: Duration,
-    tell_at: Instant,
+    report_at: Instant,
 }
 
 impl Lag {
     /// Nothing is copied yet.
     pub fn new() -> Self {
-        Self { copied: 0, longest: Duration::ZERO, tell_at: Instant::now() + TELL_EVERY }
+        Self { copied: 0, longest: Duration::ZERO, report_at: Instant::now() + REPORT_INTERVAL }
     }
 
     /// So many keys were copied, of which the first one was heard of at this time.
@@ -32,19 +31,19 @@ impl Lag {
 
     /// Waits until there is something to tell.
     pub async fn wait(&self) {
-        sleep_until(self.tell_at).await;
+        sleep_until(self.report_at).await;
     }
 
-    /// Tells it.
-    pub fn tell(&mut self) {
+    /// Describes the lag, and starts a new interval.
+    pub fn take_report(&mut self) -> String {
         let (copied, behind) = (self.copied as u64, self.longest.as_secs_f64());
-        output::note(&match copied {
+        *self = Self::new();
+        match copied {
             0 => "following: up to date".to_owned(),
             copied => format!(
                 "following: up to {behind:.1} s behind, {} replicated",
-                output::count(copied, "change")
+                words::count(copied, "change")
             ),
-        });
-        *self = Self::new();
+        }
     }
 }

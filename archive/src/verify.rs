@@ -1,4 +1,4 @@
-//! Checking that backups can be restored, by reading all of them.
+//! Checks that backups can be restored, by reading them in full.
 
 use std::collections::HashMap;
 
@@ -7,11 +7,10 @@ use futures_util::{StreamExt, stream};
 
 use super::ranges::{self, Damage};
 use super::target::Target;
-use crate::exit::Failure;
-use crate::progress::Progress;
+use crate::{Error, Observer};
 
 /// Ranges that are read at a time.
-const READ_AT_ONCE: usize = 4;
+const CONCURRENT_READS: usize = 4;
 
 /// What is wrong with a backup.
 #[derive(Debug, Default)]
@@ -23,30 +22,31 @@ pub struct Verified {
 }
 
 /// Ranges that were read for one backup are not read again for others.
-pub type Known = HashMap<(Range, Vec<ChunkId>), Option<Damage>>;
+pub type KnownRanges = HashMap<(Range, Vec<ChunkId>), Option<Damage>>;
 
 /// Reads all of a backup.
 pub async fn verify(
     target: &Target,
     manifest: &Manifest,
-    known: &mut Known,
-) -> Result<Verified, Failure> {
+    known: &mut KnownRanges,
+    observer: &dyn Observer,
+) -> Result<Verified, Error> {
     let key = |range: &backup::RangeEntry| {
         (range.range, range.chunks.iter().map(|chunk| chunk.id).collect::<Vec<_>>())
     };
-    let progress = Progress::new(manifest.ranges.len(), "ranges read");
+    let progress = observer.start(manifest.ranges.len(), "ranges read");
     let unknown: Vec<_> =
         manifest.ranges.iter().filter(|it| !known.contains_key(&key(it))).collect();
     let read = unknown.iter().map(async |range| (*range, ranges::records(target, range).await));
-    let mut read = std::pin::pin!(stream::iter(read).buffered(READ_AT_ONCE));
+    let mut read = std::pin::pin!(stream::iter(read).buffered(CONCURRENT_READS));
     let mut done = manifest.ranges.len() - unknown.len();
-    progress.set(done);
+    progress(done);
     while let Some((range, records)) = read.next().await {
         known.insert(key(range), records?.err());
         done += 1;
-        progress.set(done);
+        progress(done);
     }
-    progress.end();
+    drop(progress);
     let mut verified = Verified::default();
     for range in &manifest.ranges {
         if let Some(Some(damage)) = known.get(&key(range)) {

@@ -1,4 +1,4 @@
-//! Copying single keys, as they are when it is their turn.
+//! Copies individual keys with their current values.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -6,19 +6,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, TryStreamExt};
 use kvapi::batch::{BatchOp, BatchRequest, OpKind, OpResult, TtlField};
-use kvapi::bulk;
 use kvapi::paths::encode_key64;
-use kvapi::{GetOptions, Ttl};
+use kvapi::{ErrorKind, GetOptions, Ttl, bulk};
 use tokio::time::sleep;
 
 use super::Mirror;
-use crate::exit::{Exit, Failure};
-use crate::output;
+use crate::{Error, Observer};
 
 /// Keys that are read with one request.
 const KEYS_PER_BATCH: usize = 200;
 /// Batches that are copied at a time.
-const BATCHES_AT_ONCE: usize = 8;
+const CONCURRENT_BATCHES: usize = 8;
 /// Pause before something is tried again that a cluster could not do.
 const PAUSE: Duration = Duration::from_millis(500);
 /// For so long, a write may take effect of which nothing was heard: as long as clusters remember its name.
@@ -26,30 +24,30 @@ const OPEN_FOR: Duration = Duration::from_secs(60);
 
 impl Mirror {
     /// Has the second cluster have these keys as they are in the first one now.
-    pub async fn copy(&self, keys: HashSet<Bytes>) -> Result<(), Failure> {
+    pub(super) async fn copy(&self, keys: HashSet<Bytes>) -> Result<(), Error> {
         let keys: Vec<Bytes> = keys.into_iter().collect();
         stream::iter(keys.chunks(KEYS_PER_BATCH).map(Ok))
-            .try_for_each_concurrent(BATCHES_AT_ONCE, async |keys| {
+            .try_for_each_concurrent(CONCURRENT_BATCHES, async |keys| {
                 let read = async || self.read(keys).await;
-                let ops = patiently(&self.from.name, read).await?;
+                let ops = with_retries(&self.from.name, self.observer.as_ref(), read).await?;
                 self.write(ops).await
             })
             .await
     }
 
     /// Writes to the second cluster, for as long as it takes.
-    pub async fn write(&self, ops: Vec<BatchOp>) -> Result<(), Failure> {
+    pub(super) async fn write(&self, ops: Vec<BatchOp>) -> Result<(), Error> {
         let write = async || Ok(bulk::execute(&self.writer(), ops.clone()).await?);
-        patiently(&self.to.name, write).await
+        with_retries(&self.to.name, self.observer.as_ref(), write).await
     }
 
     /// What makes the second cluster have these keys as the first one has them.
-    async fn read(&self, keys: &[Bytes]) -> Result<Vec<BatchOp>, Failure> {
+    async fn read(&self, keys: &[Bytes]) -> Result<Vec<BatchOp>, Error> {
         let client = self.from.client();
         let ops = keys.iter().map(|key| bulk::op(OpKind::Get, key)).collect();
-        let answer = client.batch(&BatchRequest { ops, atomic: false }).await?;
+        let response = client.batch(&BatchRequest { ops, atomic: false }).await?;
         let mut ops = Vec::with_capacity(keys.len());
-        for (key, found) in keys.iter().zip(answer.results) {
+        for (key, found) in keys.iter().zip(response.results) {
             ops.push(match found.status {
                 200 => put(key, found),
                 404 => bulk::op(OpKind::Delete, key),
@@ -66,7 +64,7 @@ impl Mirror {
                 _ => {
                     bulk::succeeded(found)?;
                     let message = "unexpected response to a read from the source cluster";
-                    return Err(Failure::new(Exit::CheckFailed, message));
+                    return Err(Error::other(message));
                 }
             });
         }
@@ -87,27 +85,28 @@ pub fn until(expires_at_ms: Option<u64>) -> Option<TtlField> {
 }
 
 /// Tries again what a cluster cannot do for now. A mirror follows for days, in which nodes come and go.
-async fn patiently<T>(
+async fn with_retries<T>(
     cluster: &str,
-    attempt: impl AsyncFn() -> Result<T, Failure>,
-) -> Result<T, Failure> {
-    let mut is_told = false;
+    observer: &dyn Observer,
+    attempt: impl AsyncFn() -> Result<T, Error>,
+) -> Result<T, Error> {
+    let mut is_reported = false;
     loop {
-        let failure = match attempt().await {
+        let error = match attempt().await {
             Ok(done) => return Ok(done),
-            Err(failure) => failure,
+            Err(error) => error,
         };
-        let pause = match failure.exit {
-            Exit::Unreachable => PAUSE,
+        let pause = match error.kind {
+            ErrorKind::Unavailable => PAUSE,
             // It must not overtake what is written later.
-            Exit::Unknown => OPEN_FOR,
+            ErrorKind::OutcomeUnknown => OPEN_FOR,
             _ => {
-                let message = format!("{cluster}: {}", failure.message);
-                return Err(Failure { message, ..failure });
+                let message = format!("{cluster}: {}", error.message);
+                return Err(Error { message, ..error });
             }
         };
-        if !std::mem::replace(&mut is_told, true) {
-            output::note(&format!("waiting for {cluster}: {}", failure.message));
+        if !std::mem::replace(&mut is_reported, true) {
+            observer.note(&format!("waiting for {cluster}: {}", error.message));
         }
         sleep(pause).await;
     }

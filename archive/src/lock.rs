@@ -5,20 +5,20 @@
 //! expired locks when it starts. A backup checks that it still holds its lock after it has written
 //! the manifest; a prune checks before it deletes each chunk.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use kvapi::moment::now_ms;
+use kvapi::moment::{now_ms, utc};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinHandle;
 
 use super::target::Target;
-use crate::exit::{Exit, Failure};
-use crate::output;
+use crate::{Error, Observer};
 
 const LOCKS: &str = "running";
-/// How often a note is renewed.
+/// How often a lock is renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(30);
-/// A process that has not renewed its note for so long is dead, even if the clocks of two machines differ.
+/// A process that has not renewed its lock for so long is dead, even if the clocks of two machines differ.
 const EXPIRY_MS: u64 = 15 * 60 * 1000;
 
 /// What is done in a target.
@@ -31,7 +31,7 @@ pub enum Work {
     Prune,
 }
 
-/// A note of somebody at work.
+/// The content of a lock file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockInfo {
     /// What is done.
@@ -42,7 +42,7 @@ pub struct LockInfo {
     pub seen_ms: u64,
 }
 
-/// One's own note. It is taken back by [`Lock::release`]; a process that is killed leaves it.
+/// A lock that this process holds. It is released by [`Lock::release`]; a process that is killed leaves it.
 #[derive(Debug)]
 pub struct Lock {
     target: Target,
@@ -52,24 +52,25 @@ pub struct Lock {
 
 impl LockInfo {
     /// Whether its process has ended without taking it back.
-    pub fn is_expired(&self) -> bool {
+    fn is_expired(&self) -> bool {
         self.seen_ms + EXPIRY_MS < now_ms()
     }
 }
 
 impl Lock {
     /// Begins to work in a target, unless somebody does what excludes it.
-    pub async fn acquire(target: &Target, work: Work) -> Result<Self, Failure> {
+    pub async fn acquire(
+        target: &Target,
+        work: Work,
+        observer: &Arc<dyn Observer>,
+    ) -> Result<Self, Error> {
         let began_ms = now_ms();
-        let name = format!(
-            "{}-{:08x}",
-            output::utc(began_ms).replace(['-', ':'], ""),
-            rand::random::<u32>()
-        );
+        let name =
+            format!("{}-{:08x}", utc(began_ms).replace(['-', ':'], ""), rand::random::<u32>());
         let path = format!("{LOCKS}/{name}");
         write(target, &path, work, began_ms).await?;
         let renewing = {
-            let (target, path) = (target.clone(), path.clone());
+            let (target, path, observer) = (target.clone(), path.clone(), Arc::clone(observer));
             tokio::spawn(async move {
                 loop {
                     tokio::time::sleep(RENEW_INTERVAL).await;
@@ -77,16 +78,16 @@ impl Lock {
                         // Who deleted it took this process for dead: it must not come back.
                         Ok(None) => return,
                         Ok(Some(_)) => write(&target, &path, work, began_ms).await,
-                        Err(failure) => Err(failure),
+                        Err(error) => Err(error),
                     };
-                    if let Err(failure) = renewed {
-                        output::note(&failure.message);
+                    if let Err(error) = renewed {
+                        observer.note(&error.message);
                     }
                 }
             })
         };
         let lock = Self { target: target.clone(), path, renewing };
-        // A process that only stood still finds its note gone.
+        // A process that only stood still finds its lock gone.
         delete_expired(target).await?;
         let others = locks(target).await?.into_iter().filter(|(path, _)| *path != lock.path);
         let excluded = others.map(|(_, info)| info).find(|other| {
@@ -95,21 +96,21 @@ impl Lock {
         });
         let Some(other) = excluded else { return Ok(lock) };
         lock.release().await?;
-        let (what, since) = (other.work.in_words(), output::utc(other.began_ms));
+        let (what, since) = (other.work.describe(), utc(other.began_ms));
         let message = format!("{what} in {target} since {since}; nothing was changed");
         let hint = "wait for it to finish; the lock of a killed process expires after 15 minutes";
-        Err(Failure::new(Exit::Conflict, message).with_hint(hint))
+        Err(Error::conflict(message).with_hint(hint))
     }
 
     /// Whether nobody has taken this process for dead.
-    pub async fn is_valid(&self) -> Result<bool, Failure> {
+    pub async fn is_valid(&self) -> Result<bool, Error> {
         Ok(self.target.read(&self.path).await?.is_some())
     }
 
     /// Ends the work.
-    pub async fn release(self) -> Result<(), Failure> {
+    pub async fn release(self) -> Result<(), Error> {
         self.renewing.abort();
-        // So that it does not write the note again.
+        // So that it does not write the lock again.
         let _ = self.renewing.await;
         self.target.delete(&self.path).await
     }
@@ -117,7 +118,7 @@ impl Lock {
 
 impl Work {
     /// What is under way.
-    pub fn in_words(self) -> &'static str {
+    pub fn describe(self) -> &'static str {
         match self {
             Self::Create => "a backup has been running",
             Self::Prune => "a prune has been running",
@@ -125,8 +126,8 @@ impl Work {
     }
 }
 
-/// Takes back the notes of processes that ended without doing so.
-async fn delete_expired(target: &Target) -> Result<(), Failure> {
+/// Takes back the locks of processes that ended without doing so.
+async fn delete_expired(target: &Target) -> Result<(), Error> {
     for (path, info) in locks(target).await? {
         if info.is_expired() {
             target.delete(&path).await?;
@@ -135,8 +136,13 @@ async fn delete_expired(target: &Target) -> Result<(), Failure> {
     Ok(())
 }
 
-/// All notes in a target, with their paths. What cannot be read counts as new.
-pub async fn locks(target: &Target) -> Result<Vec<(String, LockInfo)>, Failure> {
+/// The locks of running processes, and of processes that were killed.
+pub async fn unfinished(target: &Target) -> Result<Vec<LockInfo>, Error> {
+    Ok(locks(target).await?.into_iter().map(|(_, info)| info).collect())
+}
+
+/// All locks in a target, with their paths. What cannot be read counts as new.
+pub async fn locks(target: &Target) -> Result<Vec<(String, LockInfo)>, Error> {
     let mut locks = Vec::new();
     for file in target.list(LOCKS).await? {
         let path = format!("{LOCKS}/{}", file.name);
@@ -148,7 +154,7 @@ pub async fn locks(target: &Target) -> Result<Vec<(String, LockInfo)>, Failure> 
     Ok(locks)
 }
 
-async fn write(target: &Target, path: &str, work: Work, began_ms: u64) -> Result<(), Failure> {
+async fn write(target: &Target, path: &str, work: Work, began_ms: u64) -> Result<(), Error> {
     let info = LockInfo { work, began_ms, seen_ms: now_ms() };
     let json = serde_json::to_vec(&info).expect("it has only strings and numbers");
     target.write(path, json.into()).await

@@ -1,4 +1,6 @@
-//! The key by which a cluster is known as a mirror. It keeps everybody else's data from being taken for an old copy.
+//! The marker key that identifies a cluster as a mirror.
+//!
+//! It prevents a mirror from overwriting a cluster that holds unrelated data.
 
 use std::future::pending;
 use std::time::Duration;
@@ -9,21 +11,21 @@ use kvapi::{Client, GetOptions, Precondition, ProblemCode, PutOptions};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep_until};
 
-use super::{Mirror, Side, conflict};
-use crate::backups::restore::{refuse_keys, refuse_unfinished_restore};
-use crate::exit::Failure;
+use super::{Mirror, Side};
+use crate::Error;
+use crate::restore::{reject_unfinished_restore, require_empty};
 
 /// The key.
 pub const KEY: &str = kvapi::claim::MIRROR_KEY;
 /// How often it is renewed.
-const NOTE_EVERY: Duration = Duration::from_secs(2);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// How a source loses writes.
 const RECOVERED: &str = "recovered from a lost majority";
 const RESTORED: &str = "restored from disk snapshots";
 
 /// What the key says.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Mark {
+struct Marker {
     /// Id of the cluster that is followed.
     of: String,
     /// The process that may write.
@@ -41,9 +43,9 @@ struct Mark {
     own_recoveries: Option<u64>,
 }
 
-impl Mark {
+impl Marker {
     /// Whether the source has lost writes that the mirror has heard of.
-    async fn is_ahead_of(&self, source: &Side) -> Result<bool, Failure> {
+    async fn is_ahead_of(&self, source: &Side) -> Result<bool, Error> {
         match self.seen.as_ref().or(self.token.as_ref()) {
             Some(token) => Ok(source.client().is_rolled_back(Bytes::new(), token).await?),
             None => Ok(false),
@@ -56,39 +58,39 @@ impl Mark {
 pub struct Claim {
     client: Client,
     name: String,
-    mark: Mark,
+    marker: Marker,
     version: u64,
-    noted: Instant,
+    saved_at: Instant,
     /// A newer token than the key has.
     unsaved: Option<String>,
 }
 
 impl Claim {
     /// Takes a cluster that is empty, or a mirror of the same cluster already.
-    pub async fn take(mirror: &Mirror) -> Result<Self, Failure> {
-        let &Mirror { ref from, ref to, run, after_recovery } = mirror;
+    pub async fn take(mirror: &Mirror) -> Result<Self, Error> {
+        let &Mirror { ref from, ref to, run, after_recovery, .. } = mirror;
         let (source_recoveries, own_recoveries) = (from.recoveries(), to.recoveries());
         let of = from.client().status().await?.cluster_id;
         if to.client().status().await?.cluster_id == of {
-            return Err(Failure::usage(format!(
+            return Err(Error::invalid(format!(
                 "{} and {} are the same cluster",
                 from.name, to.name
             )));
         }
-        refuse_unfinished_restore(from.client()).await?;
+        reject_unfinished_restore(from.client()).await?;
         if found(from.client()).await?.is_some() {
             let message = format!("{} is itself a mirror that has not been cut over", from.name);
-            return Err(conflict(message));
+            return Err(Error::conflict(message));
         }
-        let (mark, precondition) = match found(to.client()).await? {
-            Some((mark, _)) if mark.of != of => {
-                let message = format!("{} is a mirror of another cluster, {}", to.name, mark.of);
-                return Err(conflict(message).with_hint(format!("mirror into a new cluster; if the old source is lost, run `kvctl del {KEY}` on the destination and use it instead")));
+        let (marker, precondition) = match found(to.client()).await? {
+            Some((marker, _)) if marker.of != of => {
+                let message = format!("{} is a mirror of another cluster, {}", to.name, marker.of);
+                return Err(Error::conflict(message).with_hint(format!("mirror into a new cluster; if the old source is lost, run `kvctl del {KEY}` on the destination and use it instead")));
             }
-            Some((mark, version)) => {
-                let loss = match has_changed(mark.source_recoveries, source_recoveries) {
+            Some((marker, version)) => {
+                let loss = match has_changed(marker.source_recoveries, source_recoveries) {
                     true => Some(RECOVERED),
-                    false => mark.is_ahead_of(from).await?.then_some(RESTORED),
+                    false => marker.is_ahead_of(from).await?.then_some(RESTORED),
                 };
                 let (token, seen) = match loss {
                     Some(cause) if !after_recovery => {
@@ -96,44 +98,44 @@ impl Claim {
                     }
                     Some(_) => (None, None),
                     // After a recovery on either side, all keys are compared again.
-                    None if has_changed(mark.own_recoveries, own_recoveries) => {
-                        (None, mark.seen.or(mark.token))
+                    None if has_changed(marker.own_recoveries, own_recoveries) => {
+                        (None, marker.seen.or(marker.token))
                     }
-                    None => (mark.token, mark.seen),
+                    None => (marker.token, marker.seen),
                 };
                 (
-                    Mark { of, run, token, seen, source_recoveries, own_recoveries },
+                    Marker { of, run, token, seen, source_recoveries, own_recoveries },
                     Precondition::Version(version),
                 )
             }
             None => {
                 let hint = "if the cutover has already completed, there is nothing to do; \
                     otherwise mirror into a new cluster";
-                refuse_keys(to.client(), hint).await?;
+                require_empty(to.client(), hint).await?;
                 (
-                    Mark { of, run, token: None, seen: None, source_recoveries, own_recoveries },
+                    Marker { of, run, token: None, seen: None, source_recoveries, own_recoveries },
                     Precondition::Absent,
                 )
             }
         };
         let (client, name) = (to.client().clone(), to.name.clone());
         let mut claim =
-            Self { client, name, mark, version: 0, noted: Instant::now(), unsaved: None };
+            Self { client, name, marker, version: 0, saved_at: Instant::now(), unsaved: None };
         claim.put(precondition).await?;
         Ok(claim)
     }
 
     /// Fails if the source has lost writes, or another cluster has taken its addresses. Older nodes do not reject
     /// requests for another cluster.
-    pub async fn check_source(&self, from: &Side) -> Result<(), Failure> {
+    pub async fn check_source(&self, from: &Side) -> Result<(), Error> {
         let found = from.client().status().await?.cluster_id;
-        let (source, mirror, of) = (&from.name, &self.name, &self.mark.of);
+        let (source, mirror, of) = (&from.name, &self.name, &self.marker.of);
         if found != *of {
-            return Err(conflict(format!(
+            return Err(Error::conflict(format!(
                 "{source} is now cluster {found}, but {mirror} is a mirror of cluster {of}"
             )));
         }
-        match self.mark.is_ahead_of(from).await? {
+        match self.marker.is_ahead_of(from).await? {
             true => Err(source_lost_writes(source, mirror, RESTORED)),
             false => Ok(()),
         }
@@ -141,49 +143,49 @@ impl Claim {
 
     /// The token with which the watch goes on, unless both have to be compared.
     pub fn token(&self) -> Option<&str> {
-        self.mark.token.as_deref()
+        self.marker.token.as_deref()
     }
 
     /// All changes before this token are copied. Fails if somebody else has taken the cluster.
-    pub async fn advance(&mut self, token: String) -> Result<(), Failure> {
+    pub async fn advance(&mut self, token: String) -> Result<(), Error> {
         self.unsaved = Some(token);
-        if self.noted.elapsed() >= NOTE_EVERY { self.save().await } else { Ok(()) }
+        if self.saved_at.elapsed() >= CHECKPOINT_INTERVAL { self.save().await } else { Ok(()) }
     }
 
     /// Waits until it is time to save a token.
     pub async fn until_due(&self) {
         match self.unsaved {
-            Some(_) => sleep_until(self.noted + NOTE_EVERY).await,
+            Some(_) => sleep_until(self.saved_at + CHECKPOINT_INTERVAL).await,
             None => pending().await,
         }
     }
 
     /// Writes the newest token to the key.
-    pub async fn save(&mut self) -> Result<(), Failure> {
-        (self.mark.token, self.noted) = (self.unsaved.take(), Instant::now());
+    pub async fn save(&mut self) -> Result<(), Error> {
+        (self.marker.token, self.saved_at) = (self.unsaved.take(), Instant::now());
         self.put(Precondition::Version(self.version)).await
     }
 
     /// Records which changes were heard of, before they are copied.
-    pub async fn record_seen(&mut self, seen: Option<String>) -> Result<(), Failure> {
-        if seen == self.mark.seen {
+    pub async fn record_seen(&mut self, seen: Option<String>) -> Result<(), Error> {
+        if seen == self.marker.seen {
             return Ok(());
         }
-        self.mark.seen = seen;
+        self.marker.seen = seen;
         self.put(Precondition::Version(self.version)).await
     }
 
     /// Records that both clusters have to be compared. `seen` is the last token that was heard.
-    pub async fn start_over(&mut self, seen: Option<String>) -> Result<(), Failure> {
-        self.mark.seen = seen.or(self.mark.seen.take()).or(self.mark.token.take());
+    pub async fn start_over(&mut self, seen: Option<String>) -> Result<(), Error> {
+        self.marker.seen = seen.or(self.marker.seen.take()).or(self.marker.token.take());
         self.unsaved = None;
         self.put(Precondition::Version(self.version)).await
     }
 
     /// Fails if somebody else has taken the cluster, or it is a mirror no longer.
-    pub async fn check(&self) -> Result<(), Failure> {
+    pub async fn check(&self) -> Result<(), Error> {
         match found(&self.client).await? {
-            Some((mark, _)) if mark.run == self.mark.run => Ok(()),
+            Some((marker, _)) if marker.run == self.marker.run => Ok(()),
             Some(_) | None => Err(self.taken()),
         }
     }
@@ -195,33 +197,36 @@ impl Claim {
     }
 
     /// The cluster is a mirror no longer.
-    pub async fn give_up(&self) -> Result<(), Failure> {
+    pub async fn release(&self) -> Result<(), Error> {
         self.client.delete(KEY.as_bytes(), Precondition::Version(self.version)).await?;
         Ok(())
     }
 
-    fn taken(&self) -> Failure {
-        conflict(format!("another `kvctl mirror` has taken over {}, or it was restored", self.name))
+    fn taken(&self) -> Error {
+        Error::conflict(format!(
+            "another `kvctl mirror` has taken over {}, or it was restored",
+            self.name
+        ))
     }
 
     fn value(&self) -> Bytes {
-        serde_json::to_vec(&self.mark).expect("it has only strings").into()
+        serde_json::to_vec(&self.marker).expect("it has only strings").into()
     }
 
-    async fn put(&mut self, precondition: Precondition) -> Result<(), Failure> {
+    async fn put(&mut self, precondition: Precondition) -> Result<(), Error> {
         let options = PutOptions { precondition, ..PutOptions::default() };
         let put = self.client.put(KEY.as_bytes(), self.value(), &options).await;
-        let answer = put.map_err(|error| match error.problem().map(|problem| problem.code) {
+        let response = put.map_err(|error| match error.problem().map(|problem| problem.code) {
             Some(ProblemCode::PreconditionFailed) => self.taken(),
             _ => error.into(),
         })?;
-        self.version = answer.version.unwrap_or_default();
+        self.version = response.version.unwrap_or_default();
         Ok(())
     }
 }
 
-fn source_lost_writes(source: &str, mirror: &str, cause: &str) -> Failure {
-    conflict(format!("{source} was {cause}, and may have lost writes that only {mirror} still has"))
+fn source_lost_writes(source: &str, mirror: &str, cause: &str) -> Error {
+    Error::conflict(format!("{source} was {cause}, and may have lost writes that only {mirror} still has"))
         .with_hint(
             "save the destination with `kvctl export`, then pass --after-recovery to make it match the source",
         )
@@ -236,11 +241,13 @@ pub fn fenced(client: &Client, run: u64) -> Client {
     client.with_claim(kvapi::claim::Claim { key: KEY, run })
 }
 
-async fn found(client: &Client) -> Result<Option<(Mark, u64)>, Failure> {
+async fn found(client: &Client) -> Result<Option<(Marker, u64)>, Error> {
     let found = client.get(KEY.as_bytes(), GetOptions::default()).await?;
     let Some(value) = found.into_value() else { return Ok(None) };
     match serde_json::from_slice(&value.bytes) {
-        Ok(mark) => Ok(Some((mark, value.version))),
-        Err(_) => Err(conflict(format!("the key {KEY} does not contain a valid mirror marker"))),
+        Ok(marker) => Ok(Some((marker, value.version))),
+        Err(_) => {
+            Err(Error::conflict(format!("the key {KEY} does not contain a valid mirror marker")))
+        }
     }
 }

@@ -1,4 +1,4 @@
-//! Backups in S3, or in a service with its API. Address, region and keys come from the variables `AWS_*`.
+//! A target in S3 or a compatible service, configured by the `AWS_*` environment variables.
 
 use std::error::Error as _;
 use std::fmt;
@@ -10,13 +10,13 @@ use futures_util::TryStreamExt;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{Error, ObjectStore, ObjectStoreExt, RetryConfig};
+use object_store::{ObjectStore, ObjectStoreExt, RetryConfig};
 
-use super::target::TargetFile;
-use crate::exit::{Exit, Failure};
+use super::TargetFile;
+use crate::Error;
 
 /// A request that fails is not sent again after this long.
-const PATIENCE: Duration = Duration::from_secs(45);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(45);
 const SETTINGS: &str = "check the bucket name, AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, \
     AWS_REGION, AWS_ENDPOINT_URL and SSL_CERT_FILE";
 
@@ -29,9 +29,9 @@ pub struct Bucket {
 
 impl Bucket {
     /// Takes `BUCKET` or `BUCKET/PREFIX`. Nothing is asked of the service yet.
-    pub fn open(location: &str) -> Result<Self, Failure> {
+    pub fn open(location: &str) -> Result<Self, Error> {
         let url = format!("s3://{}", location.trim_end_matches('/'));
-        let unusable = |reason: &dyn fmt::Display| Failure::usage(format!("{url}: {reason}"));
+        let unusable = |reason: &dyn fmt::Display| Error::invalid(format!("{url}: {reason}"));
         let (name, prefix) = location.split_once('/').unwrap_or((location, ""));
         let is_legal = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
         if name.is_empty() || !name.bytes().all(is_legal) {
@@ -43,7 +43,7 @@ impl Bucket {
         // As with other programs, an address that begins with `http://` is meant that way.
         let builder = AmazonS3Builder::from_env().with_bucket_name(name).with_allow_http(true);
         check(&builder).map_err(|reason| unusable(&reason))?;
-        let retry = RetryConfig { retry_timeout: PATIENCE, ..RetryConfig::default() };
+        let retry = RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
         let store = builder
             .with_retry(retry)
             .build()
@@ -51,35 +51,35 @@ impl Bucket {
         Ok(Self { store: Arc::new(PrefixStore::new(store, prefix)), url: url.into() })
     }
 
-    pub(super) async fn read(&self, name: &str) -> Result<Option<Bytes>, Failure> {
+    pub(super) async fn read(&self, name: &str) -> Result<Option<Bytes>, Error> {
         match async { self.store.get(&name.into()).await?.bytes().await }.await {
             Ok(bytes) => Ok(Some(bytes)),
-            Err(Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.failure("read", name, &error)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.error("read", name, &error)),
         }
     }
 
-    pub(super) async fn write(&self, name: &str, bytes: Bytes) -> Result<(), Failure> {
+    pub(super) async fn write(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
         let written = self.store.put(&name.into(), bytes.into()).await;
-        written.map(drop).map_err(|error| self.failure("write", name, &error))
+        written.map(drop).map_err(|error| self.error("write", name, &error))
     }
 
-    pub(super) async fn list(&self, folder: &str) -> Result<Vec<TargetFile>, Failure> {
-        let files = self.store.list(Some(&folder.into())).map_ok(|object| TargetFile {
+    pub(super) async fn list(&self, directory: &str) -> Result<Vec<TargetFile>, Error> {
+        let files = self.store.list(Some(&directory.into())).map_ok(|object| TargetFile {
             name: object.location.filename().unwrap_or_default().to_owned(),
             bytes: object.size,
         });
-        files.try_collect().await.map_err(|error| self.failure("list", folder, &error))
+        files.try_collect().await.map_err(|error| self.error("list", directory, &error))
     }
 
-    pub(super) async fn delete(&self, name: &str) -> Result<(), Failure> {
+    pub(super) async fn delete(&self, name: &str) -> Result<(), Error> {
         match self.store.delete(&name.into()).await {
-            Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.failure("delete", name, &error)),
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+            Err(error) => Err(self.error("delete", name, &error)),
         }
     }
 
-    fn failure(&self, what: &str, name: &str, error: &Error) -> Failure {
+    fn error(&self, what: &str, name: &str, error: &object_store::Error) -> Error {
         let cause = std::iter::successors(error.source(), |it| (*it).source()).last();
         let cause = cause.map_or_else(|| error.to_string(), ToString::to_string);
         // What the service says is a document of XML.
@@ -87,8 +87,7 @@ impl Bucket {
             (Some(code), Some(message)) => format!("{message} ({code})"),
             _ => cause,
         };
-        Failure::new(Exit::CheckFailed, format!("cannot {what} {self}/{name}: {reason}"))
-            .with_hint(SETTINGS)
+        Error::other(format!("cannot {what} {self}/{name}: {reason}")).with_hint(SETTINGS)
     }
 }
 
@@ -139,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_that_no_request_can_be_made_of_are_refused() {
+    fn settings_that_allow_no_request_are_rejected() {
         let at = |endpoint: &str| AmazonS3Builder::new().with_endpoint(endpoint);
         assert_eq!(check(&at("http://localhost:9000")), Ok(()));
         for endpoint in ["localhost:9000", "127.0.0.1:9000", "http://host ", "http://host:99900"] {

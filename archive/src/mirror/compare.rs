@@ -1,7 +1,7 @@
-//! Comparing all keys of both clusters, and writing what differs.
+//! Compares all keys of both clusters and writes the differences.
 //!
-//! A partition is a run of positions, whatever their number. So both clusters are read in ranges that are whole
-//! partitions of each, in the order of positions, side by side.
+//! A partition is a contiguous range of positions, for any partition count. Both clusters are
+//! therefore read side by side in position order, in ranges that consist of whole partitions of each.
 
 use std::cmp::Ordering;
 
@@ -15,11 +15,10 @@ use placement::{PartitionBits, PartitionId};
 use super::claim::Claim;
 use super::copy::until;
 use super::{Mirror, Side, Stop, changes::Changes, claim};
-use crate::exit::{Exit, Failure};
-use crate::progress::Progress;
+use crate::Error;
 
 /// Ranges that are compared at a time.
-const RANGES_AT_ONCE: usize = 4;
+const CONCURRENT_RANGES: usize = 4;
 /// Bytes of records that are written at once, about.
 const WRITTEN_BYTES: usize = 1 << 20;
 
@@ -28,9 +27,9 @@ impl Mirror {
     pub(super) async fn compare(&self, changes: &Changes, claim: &mut Claim) -> Result<(), Stop> {
         let (from, to) = (partitions(&self.from).await?, partitions(&self.to).await?);
         let count = from.count().min(to.count()) as usize;
-        let progress = Progress::new(count, "ranges compared");
-        for begun in (0..count).step_by(RANGES_AT_ONCE) {
-            let ranges = begun..count.min(begun + RANGES_AT_ONCE);
+        let progress = self.observer.start(count, "ranges compared");
+        for begun in (0..count).step_by(CONCURRENT_RANGES) {
+            let ranges = begun..count.min(begun + CONCURRENT_RANGES);
             let last = part(from, ranges.end - 1, count).last();
             changes.include(from.last_hash(last.expect("a range has a partition")));
             let compared = ranges.clone().map(|range| {
@@ -42,17 +41,13 @@ impl Mirror {
             let keys = changes.take()?.keys;
             claim.record_seen(changes.seen()).await?;
             self.copy(keys).await?;
-            progress.set(ranges.end);
+            progress(ranges.end);
         }
-        progress.end();
+        drop(progress);
         Ok(())
     }
 
-    async fn compare_range(
-        &self,
-        mut from: Records<'_>,
-        mut to: Records<'_>,
-    ) -> Result<(), Failure> {
+    async fn compare_range(&self, mut from: Records<'_>, mut to: Records<'_>) -> Result<(), Error> {
         let (mut wanted, mut present) = (from.next().await?, to.next().await?);
         let (mut ops, mut bytes) = (Vec::new(), 0);
         loop {
@@ -85,7 +80,7 @@ impl Mirror {
     }
 }
 
-async fn partitions(side: &Side) -> Result<PartitionBits, Failure> {
+async fn partitions(side: &Side) -> Result<PartitionBits, Error> {
     Ok(side.client().refresh().await?.ring().partition_bits())
 }
 
@@ -119,14 +114,14 @@ impl<'a> Records<'a> {
         Self { side, left, sorted: None }
     }
 
-    async fn next(&mut self) -> Result<Option<Item>, Failure> {
+    async fn next(&mut self) -> Result<Option<Item>, Error> {
         loop {
             match self.sorted.as_mut().and_then(Iterator::next) {
                 Some(Ok(item)) if item.key() == claim::KEY.as_bytes() => {}
                 Some(Ok(item)) => return Ok(Some(item)),
                 Some(Err(error)) => {
                     let message = format!("cannot read a temporary file: {error}");
-                    return Err(Failure::new(Exit::CheckFailed, message));
+                    return Err(Error::other(message));
                 }
                 None => {
                     let Some(partition) = self.left.pop() else { return Ok(None) };

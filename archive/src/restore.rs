@@ -1,6 +1,7 @@
-//! Filling an empty cluster from a backup.
+//! Restores a backup into an empty cluster.
 //!
-//! A key in the cluster says that this is not finished, and how far it is, so that it can go on from any machine.
+//! A marker key in the cluster records the progress of an unfinished restore, so that it can be
+//! resumed from any machine.
 
 use std::time::{Duration, Instant};
 
@@ -9,28 +10,26 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use kvapi::claim::{Claim, RESTORE_KEY as MARKER};
 use kvapi::moment::now_ms;
-use kvapi::{Client, GetOptions, Precondition, ProblemCode, PutOptions, ScanOptions};
+use kvapi::{Client, GetOptions, Precondition, ProblemCode, PutOptions, ScanOptions, words};
 use serde::{Deserialize, Serialize};
 
 use super::ranges::{self, Damage};
 use super::source::Source;
 use super::target::Target;
-use crate::exit::{Exit, Failure};
-use crate::output;
-use crate::progress::Progress;
+use crate::{Error, Observer};
 
 /// How many more versions a partition may issue while it is mirrored.
 pub const VERSIONS_SINCE: u64 = 1 << 32;
 /// Bytes of records that are sent at once, unless a single one is longer.
 const REQUEST_BYTES_MAX: usize = 2 << 20;
 /// Ranges that are restored at a time.
-const RANGES_AT_ONCE: usize = 4;
+const CONCURRENT_RANGES: usize = 4;
 /// How often the marker is renewed.
-const NOTE_EVERY: Duration = Duration::from_secs(2);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
 /// Partitions that are compared at a time.
-const COMPARED_AT_ONCE: usize = 4;
+const CONCURRENT_COMPARISONS: usize = 4;
 /// Clocks of nodes may be ahead of this machine's by this, in milliseconds.
-const CLOCKS_APART_MS: u64 = 60_000;
+const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
 /// How far a restore is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,7 +44,7 @@ struct Marker {
 
 /// What to restore, and how.
 #[derive(Clone, Copy, Debug)]
-pub struct Order<'a> {
+pub struct RestoreOptions<'a> {
     /// Where the backup is.
     pub target: &'a Target,
     /// Its name.
@@ -70,16 +69,20 @@ pub struct Restored {
 }
 
 /// Refuses to back up a cluster that is only half there.
-pub async fn refuse_unfinished_restore(client: &Client) -> Result<(), Failure> {
+pub async fn reject_unfinished_restore(client: &Client) -> Result<(), Error> {
     let Some((Marker { backup, .. }, _)) = marker(client).await? else { return Ok(()) };
     let message = format!("the restore of {backup} into this cluster is not finished");
     let hint = format!("finish it with `kvctl restore`, or abandon it with `kvctl del {MARKER}`");
-    Err(Failure::new(Exit::Conflict, message).with_hint(hint))
+    Err(Error::conflict(message).with_hint(hint))
 }
 
 /// Restores a backup into an empty cluster, or goes on with that.
-pub async fn restore(source: &Source, order: Order<'_>) -> Result<Restored, Failure> {
-    let Order { target, name, manifest, skip_damaged } = order;
+pub async fn restore(
+    source: &Source,
+    options: RestoreOptions<'_>,
+    observer: &dyn Observer,
+) -> Result<Restored, Error> {
+    let RestoreOptions { target, name, manifest, skip_damaged } = options;
     let source = &source.clone().pin().await?;
     let partitions = source.partitions().await?;
     let (mut at, is_resumed) = begin(&source.client, name).await?;
@@ -87,31 +90,32 @@ pub async fn restore(source: &Source, order: Order<'_>) -> Result<Restored, Fail
     let above = version_floor(manifest, now_ms());
     client.restore(above, encoded(&[])).await?;
 
-    let progress = Progress::new(manifest.ranges.len(), "ranges restored");
-    progress.set(at.ranges);
-    let mut noted = Instant::now();
+    let progress = observer.start(manifest.ranges.len(), "ranges restored");
+    progress(at.ranges);
+    let mut checkpointed = Instant::now();
     let left = manifest.ranges.get(at.ranges..).unwrap_or_default();
     let stored = left.iter().map(async |range| match ranges::records(target, range).await? {
         Ok(records) => store(client, above, records).await.map(|()| None),
         Err(damage) if skip_damaged => Ok(Some(damage)),
         Err(damage) => Err(damaged(&damage, range.content.records)),
     });
-    let mut stored = std::pin::pin!(stream::iter(stored).buffered(RANGES_AT_ONCE));
+    let mut stored = std::pin::pin!(stream::iter(stored).buffered(CONCURRENT_RANGES));
     while let Some(damage) = stored.next().await {
         if let Some(damage) = damage? {
-            output::note(&format!("skipped: {damage}"));
+            observer.note(&format!("skipped: {damage}"));
         }
         at.ranges += 1;
-        progress.set(at.ranges);
-        if noted.elapsed() >= NOTE_EVERY {
-            note(client, &at).await?;
-            noted = Instant::now();
+        progress(at.ranges);
+        if checkpointed.elapsed() >= CHECKPOINT_INTERVAL {
+            checkpoint(client, &at).await?;
+            checkpointed = Instant::now();
         }
     }
-    progress.end();
-    let mark = note(client, &at).await?;
+    drop(progress);
+    let mark = checkpoint(client, &at).await?;
 
-    let (content, damages, records_lost) = compare(source, order, &partitions, &mark).await?;
+    let (content, damages, records_lost) =
+        compare(source, options, &partitions, &mark, observer).await?;
     client.delete(MARKER.as_bytes(), Precondition::None).await?;
     Ok(Restored { content, damages, records_lost, is_resumed })
 }
@@ -130,7 +134,7 @@ fn version_floor(manifest: &Manifest, now_ms: u64) -> u64 {
 }
 
 /// Marks the cluster, unless it has keys of its own. Returns how far it is, and whether somebody had begun.
-async fn begin(client: &Client, name: &str) -> Result<(Marker, bool), Failure> {
+async fn begin(client: &Client, name: &str) -> Result<(Marker, bool), Error> {
     let (ranges, precondition) = match marker(client).await? {
         Some((marker, version)) if marker.backup == name => {
             (marker.ranges, Precondition::Version(version))
@@ -138,12 +142,12 @@ async fn begin(client: &Client, name: &str) -> Result<(Marker, bool), Failure> {
         Some((Marker { backup, .. }, _)) => {
             let message = format!("the restore of {backup} into this cluster is not finished");
             let hint = "finish that restore, or restore into a new cluster";
-            return Err(Failure::new(Exit::Conflict, message).with_hint(hint));
+            return Err(Error::conflict(message).with_hint(hint));
         }
         None => {
             let hint =
                 "restore into a new cluster, or use `kvctl import` to add keys to this cluster";
-            refuse_keys(client, hint).await?;
+            require_empty(client, hint).await?;
             (0, Precondition::Absent)
         }
     };
@@ -154,39 +158,38 @@ async fn begin(client: &Client, name: &str) -> Result<(Marker, bool), Failure> {
         Err(error)
             if error.problem().is_some_and(|it| it.code == ProblemCode::PreconditionFailed) =>
         {
-            let failure = Failure::new(Exit::Conflict, "another `kvctl restore` is running");
-            Err(failure
-                .with_hint("wait for it to finish; if it has crashed, run this command again"))
+            let error = Error::conflict("another `kvctl restore` is running");
+            Err(error.with_hint("wait for it to finish; if it has crashed, run this command again"))
         }
         Err(error) => Err(error.into()),
     }
 }
 
 /// Refuses a cluster that has keys.
-pub async fn refuse_keys(client: &Client, hint: &str) -> Result<(), Failure> {
+pub async fn require_empty(client: &Client, hint: &str) -> Result<(), Error> {
     let options = ScanOptions { keys_only: true, page_keys: 1, ..ScanOptions::default() };
     let (keys, _) = client.scan_page(&options).await?;
     let Some(found) = keys.first() else { return Ok(()) };
-    let key = output::shortened(&output::printable(&found.key), 40);
+    let key = words::shortened(&words::printable(&found.key), 40);
     let message = format!("the cluster is not empty: it contains the key {key}");
-    Err(Failure::new(Exit::Conflict, message).with_hint(hint))
+    Err(Error::conflict(message).with_hint(hint))
 }
 
 /// The marker with its version.
-async fn marker(client: &Client) -> Result<Option<(Marker, u64)>, Failure> {
+async fn marker(client: &Client) -> Result<Option<(Marker, u64)>, Error> {
     let found = client.get(MARKER.as_bytes(), GetOptions::default()).await?;
     let Some(value) = found.into_value() else { return Ok(None) };
     match serde_json::from_slice(&value.bytes) {
         Ok(marker) => Ok(Some((marker, value.version))),
         Err(_) => {
             let message = format!("the key {MARKER} does not contain a valid restore marker");
-            Err(Failure::new(Exit::Conflict, message))
+            Err(Error::conflict(message))
         }
     }
 }
 
 /// Notes how far the restore is. Returns the marker as it is stored.
-async fn note(client: &Client, at: &Marker) -> Result<Item, Failure> {
+async fn checkpoint(client: &Client, at: &Marker) -> Result<Item, Error> {
     let value = json(at);
     let options = PutOptions { once: true, ..PutOptions::default() };
     client.put(MARKER.as_bytes(), value.clone(), &options).await?;
@@ -198,7 +201,7 @@ fn json(marker: &Marker) -> Bytes {
     serde_json::to_vec(marker).expect("it has only strings and numbers").into()
 }
 
-async fn store(client: &Client, above: u64, mut records: Vec<Item>) -> Result<(), Failure> {
+async fn store(client: &Client, above: u64, mut records: Vec<Item>) -> Result<(), Error> {
     let now = now_ms();
     records.retain(|record| record.expires_at_ms().is_none_or(|at_ms| at_ms > now));
     let mut rest = &records[..];
@@ -212,11 +215,11 @@ async fn store(client: &Client, above: u64, mut records: Vec<Item>) -> Result<()
         let (first, later) = rest.split_at(count.count());
         client.restore(above, encoded(first)).await.map_err(|error| {
             let is_too_large = error.problem().is_some_and(|it| it.status == 413);
-            match (Failure::from(error), is_too_large) {
-                (failure, true) => failure.with_hint(
+            match (Error::from(error), is_too_large) {
+                (error, true) => error.with_hint(
                     "start the nodes with the --value-bytes-max of the cluster that was backed up",
                 ),
-                (failure, false) => failure,
+                (error, false) => error,
             }
         })?;
         rest = later;
@@ -233,9 +236,9 @@ pub fn encoded(records: &[Item]) -> Bytes {
     bytes.freeze()
 }
 
-fn damaged(damage: &Damage, records: u64) -> Failure {
+fn damaged(damage: &Damage, records: u64) -> Error {
     let message = format!("the backup is damaged ({records} records affected): {damage}");
-    Failure::new(Exit::CheckFailed, message).with_hint(
+    Error::other(message).with_hint(
         "pass --skip-damaged to restore the other records, or find an intact backup with `kvctl \
          backup verify`",
     )
@@ -244,40 +247,41 @@ fn damaged(damage: &Damage, records: u64) -> Failure {
 /// Compares what the cluster has with the backup. Records that expire meanwhile, or soon, do not count.
 async fn compare(
     source: &Source,
-    order: Order<'_>,
+    options: RestoreOptions<'_>,
     partitions: &[placement::PartitionId],
     mark: &Item,
-) -> Result<(ContentDigest, Vec<Damage>, u64), Failure> {
-    let Order { target, manifest, .. } = order;
+    observer: &dyn Observer,
+) -> Result<(ContentDigest, Vec<Damage>, u64), Error> {
+    let RestoreOptions { target, manifest, .. } = options;
     let began_ms = now_ms();
     let (there, alive_at_ms) = loop {
         // Each attempt allows for twice the time of those before, or a large cluster would never be done.
-        let alive_at_ms = now_ms() + CLOCKS_APART_MS + 2 * now_ms().saturating_sub(began_ms);
+        let alive_at_ms = now_ms() + CLOCK_SKEW_MS_MAX + 2 * now_ms().saturating_sub(began_ms);
         let mut there = ContentDigest::default();
         let mut clock_ms = 0;
-        let progress = Progress::new(partitions.len(), "partitions compared");
+        let progress = observer.start(partitions.len(), "partitions compared");
         let read = partitions.iter().map(|it| source.clone().digest(*it, alive_at_ms));
-        let mut read = std::pin::pin!(stream::iter(read).buffered(COMPARED_AT_ONCE));
+        let mut read = std::pin::pin!(stream::iter(read).buffered(CONCURRENT_COMPARISONS));
         let mut done = 0;
         while let Some(digest) = read.next().await {
             let (head, digest) = digest?;
             there.merge(&digest);
             clock_ms = clock_ms.max(head.clock_ms);
             done += 1;
-            progress.set(done);
+            progress(done);
         }
-        progress.end();
+        drop(progress);
         // Else something may have expired that was to count.
         if clock_ms <= alive_at_ms {
             break (there, alive_at_ms);
         }
-        output::note("verification took longer than expected; starting it again");
+        observer.note("verification took longer than expected; starting it again");
     };
     let (mut want, mut damages, mut records_lost) = (ContentDigest::default(), Vec::new(), 0);
-    let progress = Progress::new(manifest.ranges.len(), "ranges compared");
+    let progress = observer.start(manifest.ranges.len(), "ranges compared");
     let read =
         manifest.ranges.iter().map(async |range| (range, ranges::records(target, range).await));
-    let mut read = std::pin::pin!(stream::iter(read).buffered(RANGES_AT_ONCE));
+    let mut read = std::pin::pin!(stream::iter(read).buffered(CONCURRENT_RANGES));
     let mut done = 0;
     while let Some((range, records)) = read.next().await {
         match records? {
@@ -291,9 +295,9 @@ async fn compare(
             }
         }
         done += 1;
-        progress.set(done);
+        progress(done);
     }
-    progress.end();
+    drop(progress);
     let content = want;
     want.add(mark.as_bytes());
     if there != want {
@@ -302,7 +306,7 @@ async fn compare(
              digest {}",
             there.records, there.sum, want.records, want.sum
         );
-        return Err(Failure::new(Exit::CheckFailed, message).with_hint(
+        return Err(Error::other(message).with_hint(
             "this is expected if clients wrote during the restore; otherwise restore into a new \
              cluster",
         ));

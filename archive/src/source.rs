@@ -1,4 +1,4 @@
-//! Reading partitions from a cluster, each from whichever of its nodes can.
+//! Reads partitions from a cluster, each from any node that can serve it.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -11,16 +11,16 @@ use futures_util::future::try_join_all;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvapi::client::Contents;
 use kvapi::contents::{ContentsParams, PartitionHead};
-use kvapi::{Client, ClientError, Health, ProblemCode};
+use kvapi::{Client, ClientError, ErrorKind, Health, ProblemCode};
 use placement::PartitionId;
 use tokio::time::sleep;
 
-use crate::exit::{Exit, Failure};
+use crate::Error;
 
 /// Memory for the records of one partition; what is more goes to temporary files.
 const SORTED_BYTES_MAX: usize = 48 << 20;
 /// Partitions that are asked at a time for a snapshot.
-const SNAPSHOTS_AT_ONCE: usize = 64;
+const CONCURRENT_SNAPSHOTS: usize = 64;
 /// Pause after all nodes of a partition were asked in vain.
 const PAUSE: Duration = Duration::from_millis(500);
 /// For so long, an address that could not be reached is asked last.
@@ -30,19 +30,25 @@ const AVOIDED_FOR: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 pub struct Source {
     /// Its client, which knows the ring.
-    pub client: Client,
+    pub(crate) client: Client,
+    pub(crate) options: ReadOptions,
+    /// Partitions without a majority, once one was waited for in vain: the others are not waited for.
+    lost: Arc<OnceLock<Vec<PartitionId>>>,
+    /// When addresses could last not be reached. From outside a network of containers, none of the ring can.
+    unreachable: Arc<Mutex<HashMap<Arc<str>, Instant>>>,
+    /// Where temporary files go.
+    temporary: PathBuf,
+}
+
+/// How partitions are read.
+#[derive(Clone, Copy, Debug)]
+pub struct ReadOptions {
     /// How long a partition that cannot be read is tried again.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Bytes per second of each partition that is being read.
     pub bytes_per_second: Option<u64>,
     /// Take what is there of partitions that have no leader.
     pub stale: bool,
-    /// Partitions without a majority, once one was waited for in vain: the others are not waited for.
-    pub lost: Arc<OnceLock<Vec<PartitionId>>>,
-    /// When addresses could last not be reached. From outside a network of containers, none of the ring can.
-    pub unreachable: Arc<Mutex<HashMap<Arc<str>, Instant>>>,
-    /// Where temporary files go.
-    pub temporary: PathBuf,
 }
 
 /// A partition that was read.
@@ -60,37 +66,49 @@ pub struct Fetched {
 #[derive(Debug)]
 pub enum Unread {
     /// No node could deliver it. Other partitions may be readable.
-    Partition(Failure),
+    Partition(Error),
     /// The same would happen with any partition.
-    Any(Failure),
+    Any(Error),
 }
 
-impl From<Failure> for Unread {
-    fn from(failure: Failure) -> Self {
-        Self::Any(failure)
+impl From<Error> for Unread {
+    fn from(error: Error) -> Self {
+        Self::Any(error)
     }
 }
 
-impl From<Unread> for Failure {
-    fn from((Unread::Partition(failure) | Unread::Any(failure)): Unread) -> Self {
-        failure
+impl From<Unread> for Error {
+    fn from((Unread::Partition(error) | Unread::Any(error)): Unread) -> Self {
+        error
     }
 }
 
 impl Source {
+    /// Reads the client's cluster. Partitions that do not fit in memory are sorted in the system's
+    /// temporary directory.
+    pub fn new(client: Client, options: ReadOptions) -> Self {
+        Self {
+            client,
+            options,
+            lost: Arc::default(),
+            unreachable: Arc::default(),
+            temporary: std::env::temp_dir(),
+        }
+    }
+
     /// The same cluster, which may neither be replaced nor recovered from now on.
-    pub async fn pin(self) -> Result<Self, Failure> {
+    pub(crate) async fn pin(self) -> Result<Self, Error> {
         Ok(Self { client: self.client.pin().await?, ..self })
     }
 
     /// Connects to a cluster and learns its ring.
-    pub async fn partitions(&self) -> Result<Vec<PartitionId>, Failure> {
+    pub(crate) async fn partitions(&self) -> Result<Vec<PartitionId>, Error> {
         let routes = self.client.refresh().await?;
         Ok(routes.ring().partition_bits().partitions().collect())
     }
 
     /// Reads all records of a partition.
-    pub async fn fetch(self, partition: PartitionId) -> Result<Fetched, Unread> {
+    pub(crate) async fn fetch(self, partition: PartitionId) -> Result<Fetched, Unread> {
         let params = self.params(partition);
         let sorter = || Sorter::new(SORTED_BYTES_MAX, self.temporary.clone());
         let (head, _, sorter, may_be_old) = self.read(params, sorter, take).await?;
@@ -99,11 +117,11 @@ impl Source {
     }
 
     /// Number and digest of a partition's records that do not expire before this time.
-    pub async fn digest(
+    pub(crate) async fn digest(
         self,
         partition: PartitionId,
         alive_at_ms: u64,
-    ) -> Result<(PartitionHead, ContentDigest), Failure> {
+    ) -> Result<(PartitionHead, ContentDigest), Error> {
         let params = ContentsParams { digest: true, alive_at_ms, ..self.params(partition) };
         let (head, content, (), _) = self.read(params, || (), |(), _| Ok(())).await?;
         Ok((head, content))
@@ -111,7 +129,7 @@ impl Source {
 
     /// Takes snapshots of all partitions now. Number and digest of their records, but for those that expire before this
     /// time, come with [`Source::finish`], whatever is written meanwhile.
-    pub async fn snapshots(&self, alive_at_ms: u64) -> Result<Vec<Contents>, Failure> {
+    pub(crate) async fn snapshots(&self, alive_at_ms: u64) -> Result<Vec<Contents>, Error> {
         let partitions = self.partitions().await?;
         let taken = partitions.into_iter().map(async |partition| {
             let params = ContentsParams { digest: true, alive_at_ms, ..self.params(partition) };
@@ -119,20 +137,20 @@ impl Source {
             for address in self.addresses(partition) {
                 match self.open(&address, &params).await {
                     Ok(contents) => return Ok(contents),
-                    Err(error) => last = Some(more_telling(last, error)),
+                    Err(error) => last = Some(more_informative(last, error)),
                 }
             }
-            let failure = why_unread(last);
-            Err(missing(partition, failure))
+            let error = why_unread(last);
+            Err(missing(partition, error))
         });
-        stream::iter(taken).buffered(SNAPSHOTS_AT_ONCE).try_collect().await
+        stream::iter(taken).buffered(CONCURRENT_SNAPSHOTS).try_collect().await
     }
 
     /// Number and digest of all records in snapshots.
-    pub async fn finish(&self, snapshots: Vec<Contents>) -> Result<ContentDigest, Failure> {
+    pub(crate) async fn finish(&self, snapshots: Vec<Contents>) -> Result<ContentDigest, Error> {
         let read = snapshots.into_iter().map(async |contents| {
             let (_, digest, ()) = self.read_all(contents, true, (), &|(), _| Ok(())).await??;
-            Ok::<_, Failure>(digest)
+            Ok::<_, Error>(digest)
         });
         // All at once: each has its turn when its node says so.
         let digests = try_join_all(read).await?;
@@ -164,7 +182,7 @@ impl Source {
             stale: false,
             digest: false,
             alive_at_ms: 0,
-            bytes_per_second: self.bytes_per_second,
+            bytes_per_second: self.options.bytes_per_second,
         }
     }
 
@@ -175,7 +193,7 @@ impl Source {
         begin: impl Fn() -> T,
         take: impl Fn(&mut T, Item) -> std::io::Result<()>,
     ) -> Result<(PartitionHead, ContentDigest, T, bool), Unread> {
-        let give_up = Instant::now() + self.patience;
+        let deadline = Instant::now() + self.options.timeout;
         if self.lost.get().is_some_and(|lost| lost.contains(&params.partition)) {
             return self.read_stale(params, begin, take).await;
         }
@@ -190,16 +208,16 @@ impl Source {
                 match read {
                     Ok((head, content, taken)) => return Ok((head, content, taken, false)),
                     Err(error) if is_final(&error) => return Err(Unread::Any(error.into())),
-                    Err(error) => last = Some(more_telling(last, error)),
+                    Err(error) => last = Some(more_informative(last, error)),
                 }
             }
             if let Some(error) = last.take_if(|error| is_other_history(error)) {
                 return Err(Unread::Any(error.into()));
             }
-            if Instant::now() >= give_up {
-                let failure = why_unread(last);
-                if !self.stale {
-                    return Err(Unread::Partition(missing(params.partition, failure)));
+            if Instant::now() >= deadline {
+                let error = why_unread(last);
+                if !self.options.stale {
+                    return Err(Unread::Partition(missing(params.partition, error)));
                 }
                 if let Ok(status) = self.client.status().await {
                     let _ = self.lost.set(status.availability.without_majority);
@@ -227,17 +245,17 @@ impl Source {
                     newest = Some(found);
                 }
                 Ok(_) => {}
-                Err(error) => last = Some(more_telling(last, error)),
+                Err(error) => last = Some(more_informative(last, error)),
             }
         }
-        let failure = match newest {
+        let error = match newest {
             Some(contents) => match self.read_all(contents, params.digest, begin(), &take).await? {
                 Ok((head, content, taken)) => return Ok((head, content, taken, true)),
                 Err(error) => error.into(),
             },
             None => why_unread(last),
         };
-        Err(Unread::Partition(missing(params.partition, failure)))
+        Err(Unread::Partition(missing(params.partition, error)))
     }
 
     /// The outer error is this machine's, the inner one the node's.
@@ -247,7 +265,7 @@ impl Source {
         is_digest: bool,
         mut taken: T,
         take: &impl Fn(&mut T, Item) -> std::io::Result<()>,
-    ) -> Result<Result<(PartitionHead, ContentDigest, T), ClientError>, Failure> {
+    ) -> Result<Result<(PartitionHead, ContentDigest, T), ClientError>, Error> {
         let node = contents.head.node.clone();
         let broken = |reason: &str| {
             Ok(Err(ClientError::Unexpected { node: node.clone(), reason: reason.to_owned() }))
@@ -292,17 +310,17 @@ impl Source {
     fn addresses(&self, partition: PartitionId) -> Vec<Arc<str>> {
         let mut addresses: Vec<Arc<str>> = Vec::new();
         if let Some(routes) = self.client.routes() {
-            let mut places: Vec<usize> = routes.owners(partition).collect();
-            if places.len() > 1 {
-                let leader = places.remove(0);
-                let turn = partition.as_usize() % places.len();
-                places.rotate_left(turn);
-                places.push(leader);
+            let mut indexes: Vec<usize> = routes.owners(partition).collect();
+            if indexes.len() > 1 {
+                let leader = indexes.remove(0);
+                let turn = partition.as_usize() % indexes.len();
+                indexes.rotate_left(turn);
+                indexes.push(leader);
             }
             // One that hangs would cost each partition its timeout.
-            places.sort_by_key(|place| routes.nodes()[*place].health != Health::Up);
-            let address = |place: usize| routes.nodes()[place].client_address.as_str().into();
-            addresses.extend(places.into_iter().map(address));
+            indexes.sort_by_key(|index| routes.nodes()[*index].health != Health::Up);
+            let address = |index: usize| routes.nodes()[index].client_address.as_str().into();
+            addresses.extend(indexes.into_iter().map(address));
         }
         for endpoint in self.client.endpoints() {
             if !addresses.contains(endpoint.authority()) {
@@ -315,11 +333,10 @@ impl Source {
         addresses
     }
 
-    fn no_temporary(&self, error: &std::io::Error) -> Failure {
+    fn no_temporary(&self, error: &std::io::Error) -> Error {
         let message =
             format!("cannot write a temporary file in {}: {error}", self.temporary.display());
-        Failure::new(Exit::CheckFailed, message)
-            .with_hint("set TMPDIR to a directory with more free space")
+        Error::other(message).with_hint("set TMPDIR to a directory with more free space")
     }
 }
 
@@ -328,25 +345,24 @@ fn take(sorter: &mut Sorter, item: Item) -> std::io::Result<()> {
 }
 
 /// `error` is the most telling one of all nodes.
-fn why_unread(error: Option<ClientError>) -> Failure {
+fn why_unread(error: Option<ClientError>) -> Error {
     let has_no_replica =
         |error: &ClientError| error.problem().is_some_and(|it| it.code == ProblemCode::NotLeader);
     match error {
         Some(error) if !has_no_replica(&error) => error.into(),
         Some(_) | None => {
-            Failure::new(Exit::Unreachable, "no node has a replica of this partition")
+            Error::new(ErrorKind::Unavailable, "no node has a replica of this partition")
         }
     }
 }
 
-fn missing(partition: PartitionId, failure: Failure) -> Failure {
-    let message = format!("partition {partition} cannot be read: {}", failure.message);
-    let hint = failure.hint.or_else(|| Some("kvctl status".to_owned()));
-    Failure { message, hint, ..failure }
+fn missing(partition: PartitionId, error: Error) -> Error {
+    let message = format!("partition {partition} cannot be read: {}", error.message);
+    Error { message, ..error }.or_hint("kvctl status")
 }
 
 /// Why a node with a replica refused says more than that one is silent, and that more than that one has no replica.
-fn more_telling(earlier: Option<ClientError>, later: ClientError) -> ClientError {
+fn more_informative(earlier: Option<ClientError>, later: ClientError) -> ClientError {
     let rank = |error: &ClientError| match error.problem() {
         Some(problem) if problem.code == ProblemCode::NotLeader => 0,
         None => 1,

@@ -1,4 +1,5 @@
-//! Which keys have changed. A task hears of them all the time; whoever copies them takes what there is.
+//! Collects the changed keys of the source. A task watches continuously, and the mirror takes the
+//! keys in batches.
 
 use std::collections::{BTreeMap, HashSet};
 use std::pin::pin;
@@ -14,7 +15,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
 use super::Stop;
-use crate::exit::Failure;
+use crate::Error;
 
 /// Keys that may wait. With more of them nothing is heard until some are taken; the cluster keeps the events meanwhile.
 const KEYS_MAX: usize = 1 << 20;
@@ -25,17 +26,17 @@ type Item = (Watched, Option<Arc<str>>);
 /// Keys that have changed in a cluster.
 #[derive(Debug)]
 pub struct Changes {
-    heard: Arc<Heard>,
+    shared: Arc<Shared>,
     task: JoinHandle<()>,
 }
 
 #[derive(Debug, Default)]
-struct Heard {
+struct Shared {
     state: Mutex<State>,
     /// All that had happened when the watch began is known, or never will be.
     is_caught_up: watch::Sender<bool>,
     news: Notify,
-    room: Notify,
+    has_capacity: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -74,13 +75,13 @@ impl Changes {
     pub async fn listen(client: &Client, token: Option<&str>) -> Result<Self, Stop> {
         let from = token.map(str::to_owned);
         let is_new = from.is_none();
-        let heard = Arc::new(Heard::default());
-        heard.state().token.clone_from(&from);
-        let told =
+        let shared = Arc::new(Shared::default());
+        shared.state().token.clone_from(&from);
+        let events =
             client.watch_with_anchors(WatchOptions { from, all: true, ..WatchOptions::default() });
-        heard.state().last_hash = (!is_new).then_some(u64::MAX);
-        let task = tokio::spawn(listen(Arc::clone(&heard), told));
-        let changes = Self { heard, task };
+        shared.state().last_hash = (!is_new).then_some(u64::MAX);
+        let task = tokio::spawn(listen(Arc::clone(&shared), events));
+        let changes = Self { shared, task };
         if is_new {
             // Whatever is read from here on, changes of it will be heard of.
             changes.caught_up().await;
@@ -91,63 +92,63 @@ impl Changes {
 
     /// A resume token that is valid only while the source has all changes that were heard of, copied or not.
     pub fn seen(&self) -> Option<String> {
-        self.heard.state().seen()
+        self.shared.state().seen()
     }
 
     /// From now on, also keys up to this hash matter.
     pub fn include(&self, last_hash: u64) {
-        self.heard.state().last_hash = Some(last_hash);
+        self.shared.state().last_hash = Some(last_hash);
     }
 
     /// Takes what has changed.
     pub fn take(&self) -> Result<News, Stop> {
-        let mut state = self.heard.state();
+        let mut state = self.shared.state();
         if let Some(stop) = state.stop.take() {
             return Err(stop);
         }
-        self.heard.room.notify_one();
+        self.shared.has_capacity.notify_one();
         Ok(std::mem::take(&mut state.news))
     }
 
     /// Waits until something has changed, or may have.
     pub async fn wait(&self) {
-        self.heard.news.notified().await;
+        self.shared.news.notified().await;
     }
 
     /// Waits until all was heard that had happened when the watch began.
     pub async fn caught_up(&self) {
-        let mut is_caught_up = self.heard.is_caught_up.subscribe();
+        let mut is_caught_up = self.shared.is_caught_up.subscribe();
         // The sender is as old as this is.
         let _ = is_caught_up.wait_for(|is_caught_up| *is_caught_up).await;
     }
 
     /// Whether all was heard that happened in each partition before these versions, in which they became read-only.
     pub fn has_all_before(&self, versions: &[u64]) -> bool {
-        let state = self.heard.state();
-        let heard = |partition| state.read_only.get(&partition).copied().unwrap_or_default();
-        (0..).zip(versions).all(|(partition, version)| heard(partition) >= *version)
+        let state = self.shared.state();
+        let seen = |partition| state.read_only.get(&partition).copied().unwrap_or_default();
+        (0..).zip(versions).all(|(partition, version)| seen(partition) >= *version)
     }
 }
 
-async fn listen(heard: Arc<Heard>, told: impl Stream<Item = Result<Item, ClientError>>) {
-    let mut told = pin!(told);
-    while let Some(watched) = told.next().await {
+async fn listen(shared: Arc<Shared>, events: impl Stream<Item = Result<Item, ClientError>>) {
+    let mut events = pin!(events);
+    while let Some(watched) = events.next().await {
         let is_token = matches!(watched, Ok((Watched::Token(_), _)));
-        let is_over = heard.state().note(watched);
+        let is_over = shared.state().note(watched);
         if is_token || is_over {
-            heard.is_caught_up.send_replace(true);
+            shared.is_caught_up.send_replace(true);
         }
-        heard.news.notify_one();
+        shared.news.notify_one();
         if is_over {
             return;
         }
-        while heard.state().news.keys.len() >= KEYS_MAX {
-            heard.room.notified().await;
+        while shared.state().news.keys.len() >= KEYS_MAX {
+            shared.has_capacity.notified().await;
         }
     }
 }
 
-impl Heard {
+impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -185,7 +186,7 @@ impl State {
             Ok(Watched::Restarted | Watched::Listed(_)) => {
                 self.stop = Some(Stop::Missed(self.seen()))
             }
-            Err(error) => self.stop = Some(Stop::Failed(Failure::from(error))),
+            Err(error) => self.stop = Some(Stop::Failed(Error::from(error))),
         }
         self.stop.is_some()
     }

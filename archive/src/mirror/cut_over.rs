@@ -1,8 +1,9 @@
-//! Cutting over: from one moment on, the second cluster has everything and the first one takes no writes.
+//! The cutover, after which the destination has all data and the source rejects writes.
 //!
-//! Reading all of both clusters takes too long to keep clients waiting. So their writes are paused twice, each time only
-//! until what is left is copied and one of them has taken snapshots; the other one does not change. What both had at the
-//! first pause is compared while clients go on writing; if that is the same, the second one is the cut-over.
+//! Reading both clusters in full takes too long to block clients. Writes are therefore paused twice,
+//! each time only until the remaining changes are copied and one cluster has taken snapshots; the
+//! other cluster does not change meanwhile. The snapshots of the first pause are compared while
+//! clients continue to write. If they match, the second pause is the cutover.
 
 use std::time::{Duration, Instant};
 
@@ -10,14 +11,14 @@ use backup::{ContentDigest, Item};
 use kvapi::client::Contents;
 use kvapi::moment::now_ms;
 use kvapi::upkeep::{READ_ONLY_PATH, ReadOnlyAnswer, ReadOnlyRequest};
+use kvapi::{ErrorKind, words};
 use tokio::time::timeout;
 
 use super::changes::Changes;
 use super::claim::Claim;
 use super::lag::Lag;
 use super::{Mirror, Stop};
-use crate::exit::{Exit, Failure};
-use crate::output;
+use crate::Error;
 
 /// The longest pause: after that, clients write to the first cluster again.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -26,7 +27,7 @@ const READ_ONLY_FOR_MS: u64 = 20_000;
 /// Before a pause, what has changed must take less than this to copy.
 const BEHIND_MAX: Duration = Duration::from_millis(300);
 /// Clocks of nodes may be ahead of this machine's by this, in milliseconds.
-const CLOCKS_APART_MS: u64 = 60_000;
+const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
 /// What the first cluster does with writes, from less to more strict. It never becomes less strict than an operator has made it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -53,12 +54,12 @@ pub struct CutOver {
     /// What both clusters had then.
     pub compared: ContentDigest,
     /// What both have in the end, to be compared.
-    pub last: Moment,
+    pub last: Snapshots,
 }
 
 /// Both clusters while nobody writes.
 #[derive(Debug)]
-pub struct Moment {
+pub struct Snapshots {
     mirror: Mirror,
     /// None if the first one takes no writes since.
     from: Option<Vec<Contents>>,
@@ -68,9 +69,9 @@ pub struct Moment {
     alive_at_ms: u64,
 }
 
-impl Moment {
+impl Snapshots {
     /// Compares what both clusters had. Returns what that was.
-    pub async fn compare(self) -> Result<ContentDigest, Failure> {
+    pub async fn compare(self) -> Result<ContentDigest, Error> {
         let Self { mirror: Mirror { from: first, to: second, .. }, from, to, claim, alive_at_ms } =
             self;
         let from = match from {
@@ -81,7 +82,7 @@ impl Moment {
         if clocks.max() > Some(alive_at_ms) {
             let message = "cannot compare expiring keys: the clock skew between the nodes and \
                 kvctl is too large";
-            return Err(Failure::new(Exit::CheckFailed, message));
+            return Err(Error::other(message));
         }
         let (from, to) = tokio::try_join!(first.source.finish(from), second.source.finish(to))?;
         let mut want = from;
@@ -94,7 +95,7 @@ impl Moment {
              digest {} (expected {})",
             first.name, from.records, from.sum, second.name, to.records, to.sum, want.sum
         );
-        Err(Failure::new(Exit::CheckFailed, message))
+        Err(Error::other(message))
     }
 }
 
@@ -106,7 +107,7 @@ impl Mirror {
         lag: &mut Lag,
     ) -> Result<CutOver, Stop> {
         if self.writes().await? == Writes::Stopped {
-            output::note(&format!(
+            self.observer.note(&format!(
                 "{} is already read-only and will remain read-only",
                 self.from.name
             ));
@@ -115,21 +116,21 @@ impl Mirror {
         let compared = tokio::spawn(moment.compare());
         let compared = match self.copy_while(changes, claim, lag, compared).await? {
             Ok(Ok(compared)) => compared,
-            Ok(Err(failure)) => {
+            Ok(Err(error)) => {
                 // The next attempt compares all keys, and writes those that differ.
                 claim.start_over(changes.seen()).await?;
                 let hint = "another client may have written to the destination. Save the \
                     destination with `kvctl export`, then run the same command again, which \
                     deletes keys that the source lacks";
-                return Err(failure.with_hint(hint).into());
+                return Err(error.with_hint(hint).into());
             }
             Err(interrupted) => {
-                return Err(Failure::new(Exit::CheckFailed, interrupted.to_string()).into());
+                return Err(Error::other(interrupted.to_string()).into());
             }
         };
-        output::note(&format!(
+        self.observer.note(&format!(
             "both clusters had the same {} while writes were paused for {} ms",
-            output::count(compared.records, "record"),
+            words::count(compared.records, "record"),
             paused_before.as_millis()
         ));
         let (last, paused) = self.stop(changes, claim, lag).await?;
@@ -142,7 +143,7 @@ impl Mirror {
         changes: &Changes,
         claim: &mut Claim,
         lag: &mut Lag,
-    ) -> Result<(Moment, Duration), Stop> {
+    ) -> Result<(Snapshots, Duration), Stop> {
         self.catch_up(changes, claim, lag).await?;
         let (before, pause) = (self.writes().await?, Writes::pause());
         let (began, alive_at_ms) = (Instant::now(), alive_at_ms());
@@ -156,7 +157,7 @@ impl Mirror {
         // An operator may have made the cluster read-only meanwhile. The clocks differ, so only a clearly longer pause
         // is taken for one.
         let ended = match self.writes().await {
-            Ok(now) if now > Writes::Paused(now_ms() + READ_ONLY_FOR_MS + CLOCKS_APART_MS) => {
+            Ok(now) if now > Writes::Paused(now_ms() + READ_ONLY_FOR_MS + CLOCK_SKEW_MS_MAX) => {
                 Ok(Vec::new())
             }
             Ok(_) | Err(_) => self.set_writes(claim, before).await,
@@ -167,7 +168,7 @@ impl Mirror {
         // Nobody else writes there.
         let to = self.to.source.snapshots(alive_at_ms).await?;
         let (mirror, claim) = (self.clone(), claim.record());
-        Ok((Moment { mirror, from, to, claim, alive_at_ms }, paused))
+        Ok((Snapshots { mirror, from, to, claim, alive_at_ms }, paused))
     }
 
     /// Stops writes for good once both clusters have the same. Returns how long it took until the second one can take them.
@@ -176,7 +177,7 @@ impl Mirror {
         changes: &Changes,
         claim: &mut Claim,
         lag: &mut Lag,
-    ) -> Result<(Moment, Duration), Stop> {
+    ) -> Result<(Snapshots, Duration), Stop> {
         self.catch_up(changes, claim, lag).await?;
         let (before, pause) = (self.writes().await?, Writes::pause());
         let (began, alive_at_ms) = (Instant::now(), alive_at_ms());
@@ -196,16 +197,20 @@ impl Mirror {
             });
             let to = to.await?;
             // Without it, no later mirror takes what clients write there for an old copy.
-            claim.give_up().await?;
+            claim.release().await?;
             Ok(to)
         };
         let to = match stopped.await {
             Ok(to) => to,
             Err(stop) => {
                 // The last step ends no pause by itself: it may have stopped writes for good.
-                if self.set_writes(claim, before).await.is_err_and(|it| it.exit != Exit::Conflict) {
+                if self
+                    .set_writes(claim, before)
+                    .await
+                    .is_err_and(|it| it.kind != ErrorKind::Conflict)
+                {
                     let name = &self.from.name;
-                    output::note(&format!(
+                    self.observer.note(&format!(
                         "{name} may still be read-only; run `kvctl read-only off` there to \
                          accept writes again"
                     ));
@@ -214,7 +219,7 @@ impl Mirror {
             }
         };
         let (mirror, claim) = (self.clone(), claim.record());
-        Ok((Moment { mirror, from: None, to, claim, alive_at_ms }, began.elapsed()))
+        Ok((Snapshots { mirror, from: None, to, claim, alive_at_ms }, began.elapsed()))
     }
 
     /// Copies until hardly anything is left.
@@ -249,7 +254,7 @@ impl Mirror {
     }
 
     /// What the first cluster does with writes now.
-    async fn writes(&self) -> Result<Writes, Failure> {
+    async fn writes(&self) -> Result<Writes, Error> {
         Ok(match self.from.client().status().await?.read_only_until_ms {
             None => Writes::Taken,
             Some(u64::MAX) => Writes::Stopped,
@@ -258,7 +263,7 @@ impl Mirror {
     }
 
     /// Returns the version of each partition since when that holds.
-    async fn set_writes(&self, claim: &Claim, writes: Writes) -> Result<Vec<u64>, Failure> {
+    async fn set_writes(&self, claim: &Claim, writes: Writes) -> Result<Vec<u64>, Error> {
         // After a cut-over, this one's or another's, the first cluster must stay as it is.
         claim.check().await?;
         let for_ms = match writes {
@@ -273,7 +278,7 @@ impl Mirror {
 
 /// Records that expire soon do not count: clocks differ.
 fn alive_at_ms() -> u64 {
-    now_ms() + CLOCKS_APART_MS
+    now_ms() + CLOCK_SKEW_MS_MAX
 }
 
 async fn within_limit<T>(paused: impl Future<Output = Result<T, Stop>>) -> Result<T, Stop> {
@@ -282,7 +287,7 @@ async fn within_limit<T>(paused: impl Future<Output = Result<T, Stop>>) -> Resul
 
 fn too_late() -> Stop {
     let message = format!("the destination did not catch up within {} s", PAUSE_MAX.as_secs());
-    Failure::new(Exit::CheckFailed, message)
+    Error::other(message)
         .with_hint("retry when the write rate is lower and `kvctl check` passes on both clusters")
         .into()
 }

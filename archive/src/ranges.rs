@@ -1,17 +1,16 @@
-//! The ranges of a backup: reading one from its chunks, and writing what has changed in it.
+//! Reads a range of a backup from its chunks, and writes the changes to a range.
 
 use std::fmt;
 use std::sync::Arc;
 
 use backup::layers::{self, Change};
+use backup::layout::chunk_path;
 use backup::{
     ChunkFile, ChunkId, ContentDigest, Item, Layer, Manifest, Range, RangeContent, RangeEntry,
 };
 
-use super::chunk_path;
 use super::target::Target;
-use crate::exit::{Exit, Failure};
-use crate::output;
+use crate::{Error, Observer};
 
 /// A chunk that cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,13 +40,13 @@ pub struct WrittenRange {
 pub async fn chunks(
     target: &Target,
     layers: &[Layer],
-) -> Result<Result<Vec<Vec<Item>>, Damage>, Failure> {
+) -> Result<Result<Vec<Vec<Item>>, Damage>, Error> {
     let mut unpacked = Vec::with_capacity(layers.len());
     for &Layer { id, bytes: _ } in layers {
         let Some(file) = target.read(&chunk_path(id)).await? else {
             return Ok(Err(Damage { chunk: id, reason: "the chunk is missing".to_owned() }));
         };
-        match off_the_runtime(move || ChunkFile::unpack(id, &file)).await? {
+        match run_blocking(move || ChunkFile::unpack(id, &file)).await? {
             Ok(items) => unpacked.push(items),
             Err(error) => return Ok(Err(Damage { chunk: id, reason: error.to_string() })),
         }
@@ -59,13 +58,13 @@ pub async fn chunks(
 pub async fn records(
     target: &Target,
     entry: &RangeEntry,
-) -> Result<Result<Vec<Item>, Damage>, Failure> {
+) -> Result<Result<Vec<Item>, Damage>, Error> {
     let unpacked = match chunks(target, &entry.chunks).await? {
         Ok(unpacked) => unpacked,
         Err(damage) => return Ok(Err(damage)),
     };
     let (range, want) = (entry.range, entry.content);
-    let merged = off_the_runtime(move || {
+    let merged = run_blocking(move || {
         let records = layers::merge(range, &unpacked);
         (digest(&records) == want).then_some(records)
     });
@@ -79,10 +78,11 @@ pub async fn write(
     target: Target,
     last: Option<Arc<Manifest>>,
     RangeContent { range, items }: RangeContent,
-) -> Result<WrittenRange, Failure> {
+    observer: Arc<dyn Observer>,
+) -> Result<WrittenRange, Error> {
     let before = last.as_ref().and_then(|last| last.range_covering(range));
     let layers = before.map(|entry| entry.chunks.clone()).unwrap_or_default();
-    let (items, content) = off_the_runtime(move || {
+    let (items, content) = run_blocking(move || {
         let content = digest(&items);
         (items, content)
     })
@@ -91,10 +91,10 @@ pub async fn write(
         return Ok(WrittenRange { entry: RangeEntry { range, content, chunks: layers }, bytes: 0 });
     }
     let unpacked = chunks(&target, &layers).await?.unwrap_or_else(|damage| {
-        output::note(&format!("{damage}; rewriting its range"));
+        observer.note(&format!("{damage}; rewriting its range"));
         Vec::new()
     });
-    let (after, file) = off_the_runtime(move || packed(range, &unpacked, &items)).await?;
+    let (after, file) = run_blocking(move || packed(range, &unpacked, &items)).await?;
     let mut entry = RangeEntry { range, content, chunks: layers };
     let Some(file) = file else { return Ok(WrittenRange { entry, bytes: 0 }) };
     entry.chunks.truncate(after);
@@ -113,7 +113,7 @@ fn packed(range: Range, unpacked: &[Vec<Item>], items: &[Item]) -> (usize, Optio
 }
 
 /// Stores a chunk, unless it is there and whole. Returns how much was written.
-async fn store(target: &Target, ChunkFile { id, bytes }: ChunkFile) -> Result<u64, Failure> {
+async fn store(target: &Target, ChunkFile { id, bytes }: ChunkFile) -> Result<u64, Error> {
     let path = chunk_path(id);
     if target.read(&path).await? == Some(bytes.clone()) {
         return Ok(0);
@@ -131,9 +131,9 @@ pub fn digest(records: &[Item]) -> ContentDigest {
 }
 
 /// Runs what takes the processor for long beside all that waits.
-pub async fn off_the_runtime<T: Send + 'static>(
+pub async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
-) -> Result<T, Failure> {
+) -> Result<T, Error> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(|interrupted| Failure::new(Exit::CheckFailed, interrupted.to_string()))
+    done.map_err(|interrupted| Error::other(interrupted.to_string()))
 }

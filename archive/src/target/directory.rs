@@ -1,69 +1,70 @@
-//! Backups in the file system. A file gets its name once it is durable.
+//! A target in the file system. Each file is synced before it is renamed into place.
 
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use kvapi::ErrorKind;
 
-use super::target::TargetFile;
-use crate::exit::{Exit, Failure};
+use super::TargetFile;
+use crate::Error;
 
 /// Where files are written before they get their names.
 const UNFINISHED: &str = "unfinished";
-/// A file that gives way when the disk is full: backups cannot be deleted without leaving a note first.
+/// A file that gives way when the disk is full: backups cannot be deleted without leaving a lock first.
 pub(super) const RESERVE: &str = "reserve";
 const RESERVE_BYTES: usize = 64 << 10;
 
-/// A folder with backups. Cheap to clone.
+/// A directory with backups. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Folder {
-    folder: Arc<PathBuf>,
+pub struct Directory {
+    directory: Arc<PathBuf>,
     last_file: Arc<AtomicU64>,
 }
 
-impl Folder {
-    /// An existing folder.
-    pub fn open(folder: &Path) -> Result<Self, Failure> {
-        let target = Self { folder: Arc::new(folder.to_owned()), last_file: Arc::default() };
-        match folder.is_dir() {
+impl Directory {
+    /// An existing directory.
+    pub fn open(directory: &Path) -> Result<Self, Error> {
+        let target = Self { directory: Arc::new(directory.to_owned()), last_file: Arc::default() };
+        match directory.is_dir() {
             true => Ok(target),
             false => {
-                Err(Failure::new(Exit::NotFound, format!("directory {target} does not exist")))
+                Err(Error::new(ErrorKind::NotFound, format!("directory {target} does not exist")))
             }
         }
     }
 
-    /// The same; a folder that is missing is made.
-    pub fn open_or_make(folder: &Path) -> Result<Self, Failure> {
-        fs::create_dir_all(folder).map_err(|error| {
-            Failure::new(Exit::CheckFailed, format!("cannot create {}: {error}", folder.display()))
+    /// The same; a directory that is missing is made.
+    pub fn open_or_create(directory: &Path) -> Result<Self, Error> {
+        fs::create_dir_all(directory).map_err(|error| {
+            Error::other(format!("cannot create {}: {error}", directory.display()))
         })?;
-        if !folder.join(RESERVE).exists() {
+        if !directory.join(RESERVE).exists() {
             // Where that fails, so will the backup, and it says why.
-            let _ = fs::write(folder.join(RESERVE), vec![1; RESERVE_BYTES]);
+            let _ = fs::write(directory.join(RESERVE), vec![1; RESERVE_BYTES]);
         }
-        Self::open(folder)
+        Self::open(directory)
     }
 
-    pub(super) async fn read(&self, name: &str) -> Result<Option<Bytes>, Failure> {
-        let path = self.folder.join(name);
+    pub(super) async fn read(&self, name: &str) -> Result<Option<Bytes>, Error> {
+        let path = self.directory.join(name);
         let read = blocking(move || match fs::read(path) {
             Ok(bytes) => Ok(Some(bytes.into())),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         });
-        read.await.map_err(|error| self.failure("read", name, &error))
+        read.await.map_err(|error| self.error("read", name, &error))
     }
 
-    pub(super) async fn write(&self, name: &str, bytes: Bytes) -> Result<(), Failure> {
+    pub(super) async fn write(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
         let number = self.last_file.fetch_add(1, Ordering::Relaxed);
-        let unfinished = self.folder.join(UNFINISHED);
+        let unfinished = self.directory.join(UNFINISHED);
         let temporary = unfinished.join(format!("{}-{number}", std::process::id()));
-        let (path, folder) = (self.folder.join(name), Arc::clone(&self.folder));
+        let (path, directory) = (self.directory.join(name), Arc::clone(&self.directory));
         let written = blocking(move || {
             fs::create_dir_all(&unfinished)?;
             let written = File::create(&temporary).and_then(|mut file| {
@@ -75,61 +76,60 @@ impl Folder {
                 let _ = fs::remove_file(&temporary);
                 return Err(error);
             }
-            let parent = path.parent().expect("it is in the folder");
+            let parent = path.parent().expect("it is in the directory");
             if !parent.is_dir() {
                 fs::create_dir_all(parent)?;
-                // Each new folder is an entry of the one above.
+                // Each new directory is an entry of the one above.
                 let above = parent.ancestors().skip(1);
-                above.take_while(|it| it.starts_with(&*folder)).try_for_each(sync_folder)?;
+                above.take_while(|it| it.starts_with(&*directory)).try_for_each(sync_directory)?;
             }
             fs::rename(&temporary, &path)?;
-            sync_folder(parent)
+            sync_directory(parent)
         });
-        written.await.map_err(|error| self.failure("write", name, &error))
+        written.await.map_err(|error| self.error("write", name, &error))
     }
 
-    pub(super) async fn list(&self, folder: &str) -> Result<Vec<TargetFile>, Failure> {
-        let path = self.folder.join(folder);
+    pub(super) async fn list(&self, directory: &str) -> Result<Vec<TargetFile>, Error> {
+        let path = self.directory.join(directory);
         let listed = blocking(move || {
             let mut files = Vec::new();
             list_into(&path, &mut files)?;
             Ok(files)
         });
-        listed.await.map_err(|error| self.failure("list", folder, &error))
+        listed.await.map_err(|error| self.error("list", directory, &error))
     }
 
-    pub(super) async fn delete(&self, name: &str) -> Result<(), Failure> {
-        let path = self.folder.join(name);
+    pub(super) async fn delete(&self, name: &str) -> Result<(), Error> {
+        let path = self.directory.join(name);
         let deleted = blocking(move || match fs::remove_file(path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             Ok(()) | Err(_) => Ok(()),
         });
-        deleted.await.map_err(|error| self.failure("delete", name, &error))
+        deleted.await.map_err(|error| self.error("delete", name, &error))
     }
 
-    pub(super) async fn delete_unfinished(&self) -> Result<(), Failure> {
+    pub(super) async fn delete_unfinished(&self) -> Result<(), Error> {
         for file in self.list(UNFINISHED).await? {
             self.delete(&format!("{UNFINISHED}/{}", file.name)).await?;
         }
         Ok(())
     }
 
-    fn failure(&self, what: &str, name: &str, error: &io::Error) -> Failure {
-        let failure =
-            Failure::new(Exit::CheckFailed, format!("cannot {what} {self}/{name}: {error}"));
+    fn error(&self, what: &str, name: &str, error: &io::Error) -> Error {
+        let failed = Error::other(format!("cannot {what} {self}/{name}: {error}"));
         match error.kind() {
-            ErrorKind::StorageFull | ErrorKind::QuotaExceeded => failure.with_hint(
+            io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => failed.with_hint(
                 "free disk space, for example with `kvctl backup prune`, and run the command \
                  again; it reuses the chunks already written",
             ),
-            _ => failure,
+            _ => failed,
         }
     }
 }
 
-impl fmt::Display for Folder {
+impl fmt::Display for Directory {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.folder.display(), formatter)
+        fmt::Display::fmt(&self.directory.display(), formatter)
     }
 }
 
@@ -140,9 +140,9 @@ async fn blocking<T: Send + 'static>(
     done.unwrap_or_else(|interrupted| Err(io::Error::other(interrupted)))
 }
 
-fn list_into(folder: &Path, files: &mut Vec<TargetFile>) -> io::Result<()> {
-    let entries = match fs::read_dir(folder) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+fn list_into(directory: &Path, files: &mut Vec<TargetFile>) -> io::Result<()> {
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
     for entry in entries {
@@ -154,15 +154,15 @@ fn list_into(folder: &Path, files: &mut Vec<TargetFile>) -> io::Result<()> {
                 files.push(TargetFile { name, bytes: metadata.len() });
             }
             // It has just been deleted.
-            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }
     }
     Ok(())
 }
 
-fn sync_folder(folder: &Path) -> io::Result<()> {
-    File::open(folder)?.sync_all()
+fn sync_directory(directory: &Path) -> io::Result<()> {
+    File::open(directory)?.sync_all()
 }
 
 #[cfg(test)]
@@ -171,9 +171,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_file_is_written_read_listed_and_deleted() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(Folder::open(&folder.path().join("no")).unwrap_err().exit, Exit::NotFound);
-        let target = Folder::open_or_make(&folder.path().join("new/one")).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(
+            Directory::open(&directory.path().join("no")).unwrap_err().kind,
+            ErrorKind::NotFound
+        );
+        let target = Directory::open_or_create(&directory.path().join("new/one")).unwrap();
         assert_eq!(target.list("a").await.unwrap(), []);
         target.write("a/b/c", Bytes::from_static(b"old")).await.unwrap();
         target.write("a/b/c", Bytes::from_static(b"news")).await.unwrap();

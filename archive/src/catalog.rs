@@ -1,32 +1,22 @@
-//! Backups: from a cluster to a target, and back.
-
-#[cfg(feature = "s3")]
-mod bucket;
-pub mod create;
-mod folder;
-pub mod lock;
-pub mod prune;
-pub mod ranges;
-pub mod restore;
-pub mod source;
-pub mod target;
-pub mod verify;
+//! Finds the backups in a target and loads their manifests.
 
 use std::collections::HashMap;
 
 use backup::Manifest;
-use backup::layout::{CHUNKS, MANIFESTS, chunk_path, manifest_path};
+use backup::layout::{CHUNKS, MANIFESTS, manifest_path};
+use kvapi::ErrorKind;
 
-use crate::exit::{Exit, Failure};
-use target::Target;
+use crate::target::Target;
+
+use crate::Error;
 
 /// The lengths of the chunks in a target, by their names.
 #[derive(Debug)]
-pub struct Chunks(HashMap<String, u64>);
+pub struct Chunks(pub HashMap<String, u64>);
 
 impl Chunks {
     /// Lists them.
-    pub async fn of(target: &Target) -> Result<Self, Failure> {
+    pub async fn of(target: &Target) -> Result<Self, Error> {
         Ok(Self(
             target.list(CHUNKS).await?.into_iter().map(|file| (file.name, file.bytes)).collect(),
         ))
@@ -39,8 +29,31 @@ impl Chunks {
     }
 }
 
+/// A backup in a listing.
+#[derive(Debug)]
+pub struct Entry {
+    /// Its name.
+    pub name: String,
+    /// Its manifest, or why that cannot be read.
+    pub manifest: Result<Manifest, String>,
+    /// How many of its chunks are missing or have the wrong length.
+    pub chunks_missing: usize,
+}
+
+/// All backups in a target, the oldest first. No chunk is read.
+pub async fn list(target: &Target) -> Result<Vec<Entry>, Error> {
+    let chunks = Chunks::of(target).await?;
+    let mut entries = Vec::new();
+    for name in names(target).await? {
+        let manifest = load(target, &name).await?;
+        let chunks_missing = manifest.as_ref().map_or(0, |it| chunks.missing(it));
+        entries.push(Entry { name, manifest, chunks_missing });
+    }
+    Ok(entries)
+}
+
 /// Names of all backups in a target, the oldest first.
-pub async fn names(target: &Target) -> Result<Vec<String>, Failure> {
+pub async fn names(target: &Target) -> Result<Vec<String>, Error> {
     let files = target.list(MANIFESTS).await?.into_iter();
     let names = files.filter_map(|file| file.name.strip_suffix(".json").map(str::to_owned));
     let mut names: Vec<String> = names.collect();
@@ -59,7 +72,7 @@ pub async fn names(target: &Target) -> Result<Vec<String>, Failure> {
 }
 
 /// What the backup with this name has, or why that cannot be told.
-pub async fn load(target: &Target, name: &str) -> Result<Result<Manifest, String>, Failure> {
+pub async fn load(target: &Target, name: &str) -> Result<Result<Manifest, String>, Error> {
     Ok(match target.read(&manifest_path(name)).await? {
         None => Err("the manifest was deleted while it was being read".to_owned()),
         Some(bytes) => Manifest::decode(name, &bytes).map_err(|error| error.to_string()),
@@ -67,7 +80,7 @@ pub async fn load(target: &Target, name: &str) -> Result<Result<Manifest, String
 }
 
 /// The backup with this name, or the newest one.
-pub async fn one(target: &Target, name: Option<&str>) -> Result<(String, Manifest), Failure> {
+pub async fn find(target: &Target, name: Option<&str>) -> Result<(String, Manifest), Error> {
     let mut found = names(target).await?;
     if let Some(name) = name {
         found.retain(|it| it == name);
@@ -78,12 +91,11 @@ pub async fn one(target: &Target, name: Option<&str>) -> Result<(String, Manifes
             None => format!("no backups found in {target}"),
         };
         let hint = format!("kvctl backup ls {target}");
-        return Err(Failure::new(Exit::NotFound, message).with_hint(hint));
+        return Err(Error::new(ErrorKind::NotFound, message).with_hint(hint));
     };
     let manifest = load(target, &newest).await?.map_err(|reason| {
         let message = format!("invalid manifest for backup {newest}: {reason}");
-        Failure::new(Exit::CheckFailed, message)
-            .with_hint("specify an older backup; `kvctl backup ls` lists them")
+        Error::other(message).with_hint("specify an older backup; `kvctl backup ls` lists them")
     })?;
     if name.is_none() {
         // The time and the cluster stand before the checksum.
@@ -92,7 +104,7 @@ pub async fn one(target: &Target, name: Option<&str>) -> Result<(String, Manifes
             let message =
                 format!("{target} contains backups of several clusters: specify a backup name");
             let hint = format!("kvctl backup ls {target}");
-            return Err(Failure::usage(message).with_hint(hint));
+            return Err(Error::invalid(message).with_hint(hint));
         }
     }
     Ok((newest, manifest))
@@ -104,14 +116,14 @@ mod tests {
 
     #[tokio::test]
     async fn of_backups_within_one_second_the_last_is_the_newest() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = Target::open(folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let target = Target::open(directory.path()).unwrap();
         for began_ms in 0..8 {
             let manifest = Manifest::new("c".to_owned(), began_ms);
             let (name, bytes) =
                 backup::layout::name_and_bytes(&manifest, &kvapi::moment::utc(began_ms));
             target.write(&manifest_path(&name), bytes.into()).await.unwrap();
-            assert_eq!(one(&target, None).await.unwrap().0, name);
+            assert_eq!(find(&target, None).await.unwrap().0, name);
         }
     }
 }

@@ -1,12 +1,13 @@
-//! Copying a live cluster into another one, which then follows it until the applications are switched.
+//! Mirrors a live cluster into another cluster until applications are switched to it.
 //!
-//! 1. Both are compared, and what differs is written; at first that is everything ([`compare`]).
-//! 2. Which keys change meanwhile and afterwards is heard by watching ([`changes`]). They are read when it is their turn
-//!    and written as they are then ([`copy`]), so a key that changes all the time does not hold the others up.
-//! 3. In the end the first cluster becomes read-only, and what is left is copied ([`cut_over`]).
+//! 1. Both clusters are compared and the differences are written ([`compare`]). On the first run,
+//!    this copies everything.
+//! 2. A watch collects the keys that change during and after the comparison ([`changes`]). Each key
+//!    is copied with its value at that time ([`copy`]), so a hot key does not delay the others.
+//! 3. The source becomes read-only and the remaining changes are copied ([`cut_over`]).
 //!
-//! A key in the second cluster says whose mirror it is, and where to go on ([`claim`]). Without that knowledge, both are
-//! compared again: nothing depends on the machine that runs this.
+//! A marker key in the destination records the source and the resume token ([`claim`]). Without a
+//! token, both clusters are compared again. No state is kept on the machine that runs the mirror.
 
 mod changes;
 mod claim;
@@ -18,30 +19,36 @@ mod lag;
 use std::convert::Infallible;
 use std::future::{Future, pending};
 use std::pin::pin;
+use std::sync::Arc;
 
-use kvapi::Client;
 use kvapi::moment::now_ms;
+use kvapi::{Client, ErrorKind};
 
-use crate::backups::restore::{VERSIONS_SINCE, encoded};
-use crate::backups::source::Source;
-use crate::exit::{Exit, Failure};
-use crate::output;
+use crate::restore::{VERSIONS_SINCE, encoded};
+use crate::source::Source;
+use crate::{Error, Observer};
 
 use changes::Changes;
 use claim::Claim;
-pub use cut_over::CutOver;
+pub use cut_over::{CutOver, Snapshots};
 use lag::Lag;
 
 /// A cluster that takes part.
 #[derive(Clone, Debug)]
 pub struct Side {
     /// As the operator names it.
-    pub name: String,
+    name: String,
     /// How it is read.
-    pub source: Source,
+    source: Source,
 }
 
 impl Side {
+    /// Connects to a cluster, which must not be replaced or recovered from now on. Messages refer to it
+    /// by `name`.
+    pub async fn connect(name: &str, source: Source) -> Result<Self, Error> {
+        Ok(Self { name: name.to_owned(), source: source.pin().await? })
+    }
+
     fn client(&self) -> &Client {
         &self.source.client
     }
@@ -56,13 +63,14 @@ impl Side {
 #[derive(Clone, Debug)]
 pub struct Mirror {
     /// The one that applications use.
-    pub from: Side,
+    from: Side,
     /// The one that follows.
-    pub to: Side,
+    to: Side,
     /// Tells this process from others that have mirrored there, or will.
-    pub run: u64,
+    run: u64,
     /// Whether the operator accepts that the source has lost writes in a recovery or a restore.
-    pub after_recovery: bool,
+    after_recovery: bool,
+    observer: Arc<dyn Observer>,
 }
 
 /// Why it does not go on as it did.
@@ -71,18 +79,23 @@ enum Stop {
     /// Not all that has changed is known any more: both have to be compared again. Has the last resume token.
     Missed(Option<String>),
     /// It failed.
-    Failed(Failure),
+    Failed(Error),
 }
 
-impl From<Failure> for Stop {
-    fn from(failure: Failure) -> Self {
-        Self::Failed(failure)
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
     }
 }
 
 impl Mirror {
+    /// With `after_recovery`, writes that the source has lost are removed from the destination too.
+    pub fn new(from: Side, to: Side, after_recovery: bool, observer: Arc<dyn Observer>) -> Self {
+        Self { from, to, run: rand::random(), after_recovery, observer }
+    }
+
     /// Copies and follows for ever.
-    pub async fn follow(&self) -> Result<(), Failure> {
+    pub async fn follow(&self) -> Result<(), Error> {
         let followed = self.run(async |changes, claim, lag| {
             self.copy_while(changes, claim, lag, pending::<Infallible>()).await
         });
@@ -90,7 +103,7 @@ impl Mirror {
     }
 
     /// Copies, follows until nothing is left, and cuts over.
-    pub async fn cut_over(&self) -> Result<CutOver, Failure> {
+    pub async fn cut_over(&self) -> Result<CutOver, Error> {
         self.run(async |changes, claim, lag| {
             self.copy_while(changes, claim, lag, changes.caught_up()).await?;
             self.switch(changes, claim, lag).await
@@ -102,7 +115,7 @@ impl Mirror {
     async fn run<T>(
         &self,
         then: impl AsyncFn(&Changes, &mut Claim, &mut Lag) -> Result<T, Stop>,
-    ) -> Result<T, Failure> {
+    ) -> Result<T, Error> {
         let mut claim = Claim::take(self).await?;
         loop {
             let followed = async {
@@ -111,7 +124,7 @@ impl Mirror {
                     claim.start_over(changes.seen()).await?;
                     self.raise_versions().await?;
                     self.compare(&changes, &mut claim).await?;
-                    output::note(&format!(
+                    self.observer.note(&format!(
                         "initial sync of {} is complete; following it",
                         self.from.name
                     ));
@@ -121,19 +134,17 @@ impl Mirror {
             let followed = followed.await;
             match followed {
                 Ok(done) => return Ok(done),
-                Err(Stop::Failed(failure))
-                    if failure.exit == Exit::Conflict && failure.hint.is_none() =>
-                {
-                    return Err(failure.with_hint(
+                Err(Stop::Failed(error)) if error.kind == ErrorKind::Conflict => {
+                    return Err(error.or_hint(
                         "run the command again; it checks both clusters and reports what to do",
                     ));
                 }
-                Err(Stop::Failed(failure)) => return Err(failure),
+                Err(Stop::Failed(error)) => return Err(error),
                 Err(Stop::Missed(seen)) => {
                     claim.start_over(seen).await?;
                     claim.check_source(&self.from).await?;
                     let name = &self.from.name;
-                    output::note(&format!(
+                    self.observer.note(&format!(
                         "the mirror fell behind the watch history of {name}; comparing both \
                          clusters again"
                     ));
@@ -155,7 +166,7 @@ impl Mirror {
             tokio::select! {
                 biased;
                 done = &mut other => return Ok(done),
-                () = lag.wait() => lag.tell(),
+                () = lag.wait() => self.observer.note(&lag.take_report()),
                 () = claim.until_due() => claim.save().await?,
                 () = changes.wait() => self.copy_changes(changes, claim, lag).await?,
             }
@@ -188,7 +199,7 @@ impl Mirror {
     }
 
     /// Versions of the first cluster must never pass for those of the second one.
-    async fn raise_versions(&self) -> Result<(), Failure> {
+    async fn raise_versions(&self) -> Result<(), Error> {
         let snapshots = self.from.source.snapshots(0).await?;
         let newest = snapshots.iter().map(|contents| contents.head.version).max();
         let above = newest.unwrap_or_default().saturating_add(VERSIONS_SINCE);
@@ -196,8 +207,4 @@ impl Mirror {
         let above = above.max(now_ms().saturating_mul(1000));
         Ok(self.writer().restore(above, encoded(&[])).await?)
     }
-}
-
-fn conflict(message: String) -> Failure {
-    Failure::new(Exit::Conflict, message)
 }

@@ -1,0 +1,80 @@
+//! The error of all operations.
+
+use kvapi::{ClientError, ErrorKind};
+
+/// Why an operation failed.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    pub(crate) kind: ErrorKind,
+    pub(crate) message: String,
+    pub(crate) cause: Option<Box<ClientError>>,
+    pub(crate) hint: Option<String>,
+    pub(crate) fallback_hint: Option<&'static str>,
+}
+
+impl Error {
+    /// The class of the error.
+    pub fn kind(&self) -> ErrorKind {
+        self.kind
+    }
+
+    /// What to do next. If a request failed, `of_request` gives the caller's advice for it, which takes
+    /// precedence over general advice.
+    pub fn into_hint(
+        self,
+        of_request: impl FnOnce(ClientError) -> Option<String>,
+    ) -> Option<String> {
+        let specific = self.hint.or_else(|| of_request(*self.cause?));
+        specific.or(self.fallback_hint.map(str::to_owned))
+    }
+
+    pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into(), cause: None, hint: None, fallback_hint: None }
+    }
+
+    pub(crate) fn invalid(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Invalid, message)
+    }
+
+    pub(crate) fn conflict(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Conflict, message)
+    }
+
+    pub(crate) fn other(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Other, message)
+    }
+
+    pub(crate) fn with_hint(self, hint: impl Into<String>) -> Self {
+        Self { hint: Some(hint.into()), ..self }
+    }
+
+    /// Adds general advice, which is used only if there is no other hint.
+    pub(crate) fn or_hint(self, hint: &'static str) -> Self {
+        Self { fallback_hint: self.fallback_hint.or(Some(hint)), ..self }
+    }
+}
+
+impl From<ClientError> for Error {
+    fn from(cause: ClientError) -> Self {
+        let error = Self::new(cause.kind(), cause.to_string());
+        Self { cause: Some(Box::new(cause)), ..error }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_most_specific_hint_wins() {
+        let error = || {
+            let cause = ClientError::Unknown { reason: String::new() };
+            Error::from(cause).or_hint("inner").or_hint("outer")
+        };
+        let of_request = |_| Some("request".to_owned());
+        assert_eq!(error().with_hint("own").into_hint(of_request).unwrap(), "own");
+        assert_eq!(error().into_hint(of_request).unwrap(), "request");
+        assert_eq!(error().into_hint(|_| None).unwrap(), "inner");
+    }
+}

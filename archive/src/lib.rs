@@ -1,0 +1,48 @@
+//! Copies data out of and into a running cluster through its HTTP API: backups, restores and mirrors.
+//!
+//! The `backup` crate defines the format. This crate does the I/O: it reads partitions from a
+//! [`Source`] and stores files in a [`Target`]. The `s3` feature adds S3 targets.
+//!
+//! Invariants:
+//! - A backup exists only if all of its chunks were durable when its manifest was written.
+//! - An interrupted operation can be run again from any machine: all state is in the target or in the
+//!   destination cluster.
+//! - Nothing is printed. Notes and progress go to an [`Observer`].
+
+mod error;
+mod source;
+mod target;
+
+mod catalog;
+mod lock;
+mod ranges;
+
+mod create;
+mod mirror;
+mod prune;
+mod restore;
+mod verify;
+
+pub use catalog::{Entry, find, list, load, names};
+pub use create::{CreateOptions, Created, create};
+pub use error::Error;
+pub use lock::{LockInfo, Work, unfinished};
+pub use mirror::{CutOver, Mirror, Side, Snapshots};
+pub use prune::{Pruned, prune};
+pub use ranges::Damage;
+pub use restore::{RestoreOptions, Restored, restore};
+pub use source::{ReadOptions, Source};
+pub use target::Target;
+pub use verify::{KnownRanges, Verified, verify};
+
+/// Receives the notes and the progress of an operation.
+pub trait Observer: std::fmt::Debug + Send + Sync {
+    /// Something happened that the operator should know. The operation continues.
+    fn note(&self, message: &str);
+
+    /// A task of `total` units starts. `what` describes them, such as `ranges read`.
+    fn start(&self, total: usize, what: &'static str) -> Counter;
+}
+
+/// Sets the completed units of a task. The task ends when its counter is dropped.
+pub type Counter = Box<dyn Fn(usize) + Send + Sync>;
