@@ -13,7 +13,6 @@ mod interrupts;
 mod libraries;
 mod listing;
 mod output;
-mod probe;
 mod progress;
 #[cfg(test)]
 mod reference;

@@ -133,6 +133,19 @@ impl Client {
         Ok(found.map_or(first, |(status, _)| status))
     }
 
+    /// Sends one `GET` request to the node at this address, without retries, and returns the response
+    /// whatever its status. The error says why there was no response.
+    pub async fn probe(&self, address: &str, path: &str) -> Result<Response<Bytes>, String> {
+        let pool = self.shared.pool(&Arc::from(address)).map_err(|error| error.to_string())?;
+        let request = Request::get(path).body(Bytes::new()).map_err(|error| error.to_string())?;
+        let options = &self.shared.options;
+        let deadline = Instant::now() + options.deadline;
+        match exchange(&pool, &request, options.connect_timeout, deadline).await {
+            Exchange::Answered(response) => Ok(response),
+            Exchange::NotSent(reason) | Exchange::Broken(reason) => Err(reason),
+        }
+    }
+
     /// Sends a `GET` request to any node and parses the JSON response.
     pub async fn ask<Answer: DeserializeOwned>(&self, path: &str) -> Result<Answer, ClientError> {
         self.json(Method::GET, path, Target::Any, None::<&()>).await

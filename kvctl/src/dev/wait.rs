@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use kvapi::admin::STATUS_PATH;
-use kvapi::{ClusterStatus, Health, NodeStatus};
+use kvapi::{Client, ClientOptions, ClusterStatus, Health, NodeStatus};
 use rustix::process::Signal;
 use tokio::time::Instant;
 
@@ -11,7 +12,6 @@ use super::layout::{DevNode, Layout, Manifest};
 use super::process::{self, Running};
 use crate::exit::{Exit, Failure};
 use crate::output::note;
-use crate::probe;
 
 /// Time for all nodes to become ready.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -35,12 +35,8 @@ pub async fn until_ok(
 ) -> Result<(), String> {
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
-        let (address, patience) = (node.client_address(), PROBE_TIMEOUT.min(left));
-        let answer = probe::get(&address, path, patience, layout.security()).await;
-        let seen = match answer {
-            Ok(answer) if answer.status.is_success() => return Ok(()),
-            Ok(answer) => format!("{} {}", answer.status.as_u16(), answer.body),
-            Err(error) => error,
+        let Err(seen) = probe(layout, node, path, PROBE_TIMEOUT.min(left)).await else {
+            return Ok(());
         };
         if Instant::now() + POLL >= deadline {
             return Err(format!("{} {path}: {seen}", node.name));
@@ -54,10 +50,8 @@ pub async fn until_ok(
 pub async fn until_up(layout: &Layout, node: &DevNode) -> bool {
     let deadline = Instant::now() + UP_TIMEOUT;
     while Instant::now() < deadline {
-        let (address, security) = (node.client_address(), layout.security());
-        let answer = probe::get(&address, STATUS_PATH, PROBE_TIMEOUT, security).await;
-        let status = answer.ok().filter(|answer| answer.status.is_success());
-        let status = status.and_then(|it| serde_json::from_str::<ClusterStatus>(&it.body).ok());
+        let body = probe(layout, node, STATUS_PATH, PROBE_TIMEOUT).await.ok();
+        let status = body.and_then(|body| serde_json::from_slice::<ClusterStatus>(&body).ok());
         let is_up = |it: &NodeStatus| it.name.as_str() == node.name && it.health == Health::Up;
         if status.is_some_and(|status| status.nodes.iter().any(is_up)) {
             return true;
@@ -130,6 +124,24 @@ pub async fn stop_all(layout: &Layout, manifest: &Manifest, hurry: impl Future<O
     let nodes = &newest.as_ref().unwrap_or(manifest).nodes;
     let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
     stop(layout, &names, hurry).await;
+}
+
+/// The body of a successful response to one `GET`; otherwise the status and body, or the error.
+async fn probe(
+    layout: &Layout,
+    node: &DevNode,
+    path: &str,
+    timeout: Duration,
+) -> Result<Bytes, String> {
+    let address = node.client_address();
+    let endpoint = address.parse().map_err(|error| format!("{error}"))?;
+    let security = layout.security().cloned();
+    let options = ClientOptions { deadline: timeout, security, ..ClientOptions::default() };
+    let (head, body) = Client::new(&[endpoint], options).probe(&address, path).await?.into_parts();
+    match head.status.is_success() {
+        true => Ok(body),
+        false => Err(format!("{} {}", head.status.as_u16(), String::from_utf8_lossy(&body).trim())),
+    }
 }
 
 async fn until_gone(layout: &Layout, left: &mut Vec<(&String, Running)>, timeout: Duration) {
