@@ -102,7 +102,7 @@ impl ChunkId {
 
 impl fmt::Display for ChunkId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|byte| write!(formatter, "{byte:02x}"))
+        formatter.write_str(&hex::encode(self.0))
     }
 }
 
@@ -116,18 +116,10 @@ impl FromStr for ChunkId {
     type Err = ChunkError;
 
     fn from_str(text: &str) -> Result<Self, ChunkError> {
-        let error = || ChunkError::Name(text.to_owned());
-        let is_name = text.len() == 64
-            && text.bytes().all(|it| it.is_ascii_digit() || (b'a'..=b'f').contains(&it));
-        if !is_name {
-            return Err(error());
-        }
-        let mut bytes = [0; 32];
-        for (place, byte) in bytes.iter_mut().enumerate() {
-            let digits = &text[2 * place..2 * place + 2];
-            *byte = u8::from_str_radix(digits, 16).map_err(|_| error())?;
-        }
-        Ok(Self(bytes))
+        // A name in upper case would refer to another file.
+        let is_lower_case = !text.bytes().any(|it| it.is_ascii_uppercase());
+        let bytes = hex::FromHex::from_hex(text).ok().filter(|_| is_lower_case);
+        bytes.map(Self).ok_or_else(|| ChunkError::Name(text.to_owned()))
     }
 }
 
