@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use kvcore::{Faults, Settings};
 use kvcore::decisions::bootstrap::FoundingOptions;
-use kvnode::http::{App, Face, HttpLimits, serve};
+use kvnode::http::{App, HttpServer, serve};
 use kvnode::node::{Node, NodeConfig};
-use kvnode::service::NodeService;
+use kvnode::frontend::limits::ClientLimits;
+use kvnode::frontend::state::Frontend;
+use kvnode::node::service::NodeService;
 use placement::{NodeName, PartitionBits, ReplicationFactor, TokenPolicy, Weight, Zone};
 use storage::StorageSettings;
 use tokio::net::TcpListener;
@@ -73,8 +75,9 @@ impl Live {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
             let service = Arc::new(NodeService::new(node));
-            let app = App::new(service, HttpLimits::default(), Arc::default(), stopping.clone());
-            tokio::spawn(serve(listener, Face::new(Arc::new(app)), stopping));
+            let frontend = Frontend::new(service.clone(), ClientLimits::default(), Arc::default(), stopping.clone());
+ let app = App::new(Arc::new(frontend), service);
+            tokio::spawn(serve(listener, HttpServer::new(Arc::new(app)), stopping));
             (client_address, peer_address)
         });
         Self { client_address, peer_address, _runtime: runtime, _stop: stop }

@@ -18,11 +18,11 @@ use migration::{Plan, Step};
 use placement::{Change, NodeId};
 use protobuf::Message as _;
 
-use crate::sim::Setup;
-use crate::sim::disk::Disk;
-use crate::sim::fixtures::{found_cluster, node_id, registration};
-use crate::sim::node::EPOCH_MS;
-use crate::sim::operator::spec;
+use crate::simulation::Setup;
+use crate::simulation::disk::Disk;
+use crate::simulation::fixtures::{found_cluster, node_id, registration};
+use crate::simulation::node::EPOCH_MS;
+use crate::simulation::operator::spec;
 
 /// What goes by between two looks at every node.
 const STEP: Duration = Duration::from_millis(10);

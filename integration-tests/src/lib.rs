@@ -1,10 +1,10 @@
 //! What the integration tests are made of: real processes, a client that records what it saw,
 //! faults, and a checker that decides whether what was seen could have happened.
 //!
-//! The stories are in `tests/it`, one file each. The long runs are programs of this crate:
+//! The stories are in `tests/process`, one file each. The long runs are programs of this crate:
 //! `linearizability`, `kills`, `absence` and others. Nothing here is used by the store itself.
 //!
-//! The simulator in `sim` (feature `faults`) needs none of it: it runs the core alone, in one thread.
+//! The simulator in `simulation` (feature `faults`) needs none of it: it runs the core alone, in one thread.
 //!
 //! Reading order: [`wait`], [`cluster`], [`shim`], [`wire`], [`caller`], [`ledger`], [`load`], [`browser`]; then
 //! [`history`], [`checker`], [`hot_keys`], [`journals`], [`set`], [`registers`], [`growth`], [`network`] and [`nemesis`],
@@ -41,7 +41,7 @@ pub mod registers;
 pub mod set;
 pub mod shim;
 #[cfg(feature = "faults")]
-pub mod sim;
+pub mod simulation;
 pub mod skip;
 pub mod wait;
 pub mod watching;

@@ -41,7 +41,7 @@ impl Token {
             return None;
         }
         let id = u64::from_str_radix(id, 16).ok()?;
-        Some(Self { id, secret: bytes_of(secret)? })
+        Some(Self { id, secret: hex::FromHex::from_hex(secret).ok()? })
     }
 
     /// Parses a token from a browser login: either its ID and secret as user name and password, or
@@ -52,7 +52,7 @@ impl Token {
 
     /// The token as clients send it.
     pub fn reveal(&self) -> String {
-        format!("{PREFIX}{:016x}_{}", self.id, hexadecimal(&self.secret))
+        format!("{PREFIX}{:016x}_{}", self.id, hex::encode(self.secret))
     }
 
     /// SHA-256 of the secret. The 256 random bits cannot be derived from the hash, so timing a
@@ -64,35 +64,20 @@ impl Token {
 
     /// The ID and the hash, safe to store in a file that a node's operator can read.
     pub fn fingerprint(&self) -> String {
-        format!("{:016x} {}", self.id, hexadecimal(&self.hash()))
+        format!("{:016x} {}", self.id, hex::encode(self.hash()))
     }
 }
 
 /// Parses the output of [`Token::fingerprint`] into an ID and a hash.
 pub fn parse_fingerprint(text: &str) -> Option<(u64, [u8; 32])> {
     let (id, hash) = text.trim().split_once(' ')?;
-    Some((u64::from_str_radix(id, 16).ok()?, bytes_of(hash)?))
+    Some((u64::from_str_radix(id, 16).ok()?, hex::FromHex::from_hex(hash).ok()?))
 }
 
 impl fmt::Debug for Token {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "Token({:016x})", self.id)
     }
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn bytes_of(digits: &str) -> Option<[u8; 32]> {
-    let mut bytes = [0; 32];
-    if digits.len() != SECRET_DIGITS || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return None;
-    }
-    for (place, byte) in bytes.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&digits[2 * place..2 * place + 2], 16).ok()?;
-    }
-    Some(bytes)
 }
 
 /// The token's permissions.

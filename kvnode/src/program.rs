@@ -10,24 +10,26 @@ use std::time::Duration;
 use kvcore::identity::{Fence, Rejection};
 use kvcore::{Event, Faults, GroupId};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use storage::OpenError;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
-use crate::admission::Fenced;
-use crate::allocator;
-use crate::config::{self, Config, ConfigError, HostPort, Invocation, Machine};
-use crate::http::problem::chain;
-use crate::http::{App, AuditLog, Face, HttpSecurity, serve};
-use crate::listen;
-use crate::logging::{self, FilterError};
-use crate::metrics::{Metrics, UPKEEP_INTERVAL};
+use crate::config;
+use crate::config::{Config, ConfigError, HostPort, Invocation, Machine};
+use crate::frontend::rejection::chain;
+use crate::frontend::state::Frontend;
+use crate::http::{App, AuditLog, HttpSecurity, HttpServer, serve};
+use crate::identity::admission::Fenced;
+use crate::node::service::NodeService;
 use crate::node::{Node, NodeConfig, StartError};
+use crate::observability::logging;
+use crate::observability::logging::FilterError;
+use crate::observability::metrics::{Metrics, UPKEEP_INTERVAL};
 use crate::offline;
 use crate::redis;
-use crate::security::{Credentials, CredentialsError};
-use crate::service::NodeService;
-use storage::OpenError;
+use crate::runtime::{allocator, listen};
+use crate::tls::{Credentials, CredentialsError};
 
 /// Time from the request to stop to the end of the process.
 const STOP_TIMEOUT: Duration = Duration::from_millis(9500);
@@ -217,12 +219,13 @@ async fn serve_until_stopped(
     let (stop, stopping) = watch::channel(false);
     let service = Arc::new(NodeService::new(Arc::clone(&node)));
     let limits = config.http_limits();
-    let security = HttpSecurity { credentials, host_names: config.all_host_names(), audit };
-    let app = App::new(service, limits, Arc::clone(&metrics), stopping.clone());
-    let app = Arc::new(app.with_security(security));
+    let frontend = Frontend::new(service.clone(), limits, Arc::clone(&metrics), stopping.clone());
+    let frontend = Arc::new(frontend.with_credentials(credentials));
+    let security = HttpSecurity { host_names: config.all_host_names(), audit };
+    let app = Arc::new(App::new(Arc::clone(&frontend), service).with_security(security));
     let redis_server = redis_listener
-        .map(|listener| tokio::spawn(redis::serve(listener, Arc::clone(&app), stopping.clone())));
-    let server = tokio::spawn(serve(listener, Face::new(app), stopping));
+        .map(|listener| tokio::spawn(redis::serve(listener, frontend, stopping.clone())));
+    let server = tokio::spawn(serve(listener, HttpServer::new(app), stopping));
     let traffic = tokio::spawn(node.traffic().clone().keep(Arc::clone(&metrics)));
     let upkeep = tokio::spawn(keep_metrics(metrics));
     tell_started(&node, listened, redis_address);

@@ -12,7 +12,7 @@ use kvcore::{GroupId, Revision, Time};
 use placement::{Epoch, NodeId, NodeName, PartitionId, Ring};
 use tokio::sync::watch;
 
-use crate::clock;
+use crate::runtime::clock;
 
 /// A verified cluster state with the ring evaluated.
 #[derive(Debug)]

@@ -3,7 +3,12 @@
 //! Each initial node durably accepts one cluster ID, for ever; nothing is decided before. An interrupted bootstrap is
 //! resumed by running it again with the same nodes.
 
-use placement::{Epoch, NodeId, NodeName, PartitionBits, ReplicationFactor, TokenPolicy};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use placement::{
+    Epoch, NodeId, NodeName, PartitionBits, Redundancy, ReplicationFactor, Ring, TokenPolicy, Zone,
+};
 use thiserror::Error;
 
 use crate::cluster::{
@@ -47,6 +52,53 @@ pub struct Membership {
     pub epoch: Epoch,
     /// Its first state; none on a node that joined later.
     pub first_state: Option<ClusterState>,
+}
+
+/// A cluster that was founded.
+#[derive(Clone, Debug)]
+pub struct Founded {
+    /// Its id.
+    pub cluster: ClusterId,
+    /// Its epoch.
+    pub epoch: Epoch,
+    /// Its founders, in order of their names.
+    pub founders: Vec<Registration>,
+    /// Founders per zone. Nodes of one zone may fail together.
+    pub zones: BTreeMap<Zone, usize>,
+    /// What the owners' zones protect from.
+    pub redundancy: Redundancy,
+    /// Number of partitions, as a power of two.
+    pub partition_bits: PartitionBits,
+    /// How the founding began.
+    pub start: FoundingStart,
+}
+
+/// How a founding began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FoundingStart {
+    /// No founder had accepted a cluster.
+    Fresh,
+    /// Some founders had accepted this founding before; it was completed.
+    Resumed,
+    /// All founders had accepted this founding before; nothing was left to do.
+    Complete,
+}
+
+impl Founded {
+    /// Describes the cluster that these nodes have accepted.
+    #[must_use]
+    pub fn of(state: &ClusterState, candidates: Vec<Candidate>, start: FoundingStart) -> Self {
+        let mut founders: Vec<_> = candidates.into_iter().map(|it| it.registration).collect();
+        founders.sort_by(|one, other| one.name.cmp(&other.name));
+        let mut zones = BTreeMap::new();
+        for founder in &founders {
+            *zones.entry(founder.zone.clone()).or_insert(0) += 1;
+        }
+        let redundancy = Ring::new(Arc::new(state.ring.clone())).redundancy();
+        let (cluster, epoch) = (state.cluster, state.epoch());
+        let partition_bits = state.ring.partition_bits();
+        Self { cluster, epoch, founders, zones, redundancy, partition_bits, start }
+    }
 }
 
 /// A seed that belongs to a cluster.

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::propose::{Proposer, Work};
+use super::proposals::Work;
+use super::propose::Proposer;
 use super::raft_group::RaftGroup;
 use super::turn::Turn;
 use crate::event::Effect;

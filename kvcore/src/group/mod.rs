@@ -36,7 +36,7 @@ pub(crate) use heartbeats::Heartbeats;
 pub(crate) use leadership::successor;
 pub(crate) use learner_mail::LearnerMail;
 pub(crate) use machine::Machine;
-pub(crate) use propose::Work;
+pub(crate) use proposals::Work;
 pub(crate) use raft_group::{Origin, RANK_MAX};
 pub(crate) use replica::Replica;
 pub use snapshot::CopyState;

@@ -3,11 +3,18 @@
 use std::collections::VecDeque;
 
 use super::turn::Turn;
-use crate::cluster::ClusterOutcome;
+use crate::cluster::{ClusterCommand, ClusterOutcome};
 use crate::event::{Effect, Refusal, Reply, Steps};
 use crate::ids::{LogIndex, Term};
-use crate::partition::WriteOutcome;
+use crate::partition::{Command, WriteOutcome};
 use crate::time::Time;
+
+/// A command of either kind of group.
+#[derive(Debug)]
+pub(crate) enum Work {
+    Partition(Command),
+    Cluster(ClusterCommand),
+}
 
 /// An entry that this replica proposed.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use super::leadership::Leadership;
-use super::proposals::{Proposal, Proposals};
+use super::proposals::{Proposal, Proposals, Work};
 use super::raft_group::RaftGroup;
 use super::snapshot::Transfers;
 use super::throttle;
@@ -35,13 +35,6 @@ impl<R> Default for Proposer<R> {
         let waiting = Waiting { commands: VecDeque::new(), not_before: Time::ZERO };
         Self { waiting, proposals: Proposals::default(), truncating: None }
     }
-}
-
-/// A command of either kind of group.
-#[derive(Debug)]
-pub(crate) enum Work {
-    Partition(Command),
-    Cluster(ClusterCommand),
 }
 
 /// Commands that will share the next entry, each with whom to answer, if anybody waits.

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use super::propose::{Proposer, Work};
+use super::proposals::Work;
+use super::propose::Proposer;
 use super::raft_group::RaftGroup;
 use super::turn::Turn;
 use crate::partition::Command;

@@ -3,7 +3,7 @@
 use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
 
-use super::propose::Work;
+use super::proposals::Work;
 use super::raft_group::RaftGroup;
 use super::turn::Turn;
 use crate::flow;

@@ -10,8 +10,8 @@ use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::leadership::Leadership;
-use super::proposals::Outcomes;
-use super::propose::{Proposer, Work};
+use super::proposals::{Outcomes, Work};
+use super::propose::Proposer;
 use super::raft_group::RaftGroup;
 use super::turn::Turn;
 use crate::configuration::Member;

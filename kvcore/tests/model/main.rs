@@ -1,6 +1,6 @@
 //! A model of how partitions move, of which every state is looked at.
 //!
-//! The simulator (`integration-tests/src/sim`) runs the whole core, and draws what happens to it. Here little happens, but
+//! The simulator (`integration-tests/src/simulation`) runs the whole core, and draws what happens to it. Here little happens, but
 //! in every order: four nodes with one partition, some plans, some nodes that stop or are lost, some writes. Who decides is
 //! the real code: group 0's state machine, the rules of `migration`, and what leaders make of them. What lies around them is
 //! pretended:

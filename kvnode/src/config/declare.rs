@@ -7,14 +7,15 @@ use std::time::Duration;
 use kvcore::Settings;
 use kvcore::partition::Limits;
 use placement::{NodeName, Weight, Zone};
+use storage::StorageSettings;
 
 use super::error::ConfigError;
 use super::machine::Machine;
-use super::sizing::{self, MEMORY_BYTES_MIN};
+use super::sizing;
+use super::sizing::MEMORY_BYTES_MIN;
 use super::value::{ByteSize, HostPort, Setting, Shape};
-use crate::http::HttpLimits;
-use crate::logging::LogFormat;
-use storage::StorageSettings;
+use crate::frontend::limits::ClientLimits;
+use crate::observability::logging::LogFormat;
 
 /// Most seeds: a few suffice to find any cluster.
 const SEEDS_MAX: usize = 64;
@@ -172,32 +173,32 @@ settings! {
     memory_bytes: ByteSize = sizing::memory(machine, nodes_per_machine);
 
     /// Maximum size of a value, up to 16MiB; must be the same on all nodes.
-    value_bytes_max: ByteSize = ByteSize::of(HttpLimits::default().value_bytes_max);
+    value_bytes_max: ByteSize = ByteSize::of(ClientLimits::default().value_bytes_max);
     /// Maximum memory for request bodies; defaults to 1/16 of memory_bytes, from 32MiB to 256MiB.
     bodies_bytes_max as request_buffer_bytes: ByteSize = sizing::http_budget(memory_bytes);
     /// Maximum memory for large values waiting to be sent to clients; defaults to 1/16 of memory_bytes, from 32MiB to
     /// 256MiB.
     answers_bytes_max as response_buffer_bytes: ByteSize = sizing::http_budget(memory_bytes);
     /// Maximum number of client connections. HTTP and Redis connections are counted separately.
-    connections_max: usize = HttpLimits::default().connections_max;
+    connections_max: usize = ClientLimits::default().connections_max;
     /// Maximum number of concurrent long polls.
-    waiters_max as long_polls_max: usize = HttpLimits::default().waiters_max;
+    waiters_max as long_polls_max: usize = ClientLimits::default().waiters_max;
     /// Maximum number of open watches on this node.
-    watchers_max: usize = HttpLimits::default().watchers_max;
+    watchers_max: usize = ClientLimits::default().watchers_max;
     /// Timeout for processing a request after it has been received.
-    request_timeout: Duration = HttpLimits::default().request_timeout;
+    request_timeout: Duration = ClientLimits::default().request_timeout;
     /// Log key requests that take at least this long, excluding the time to receive them.
-    slow_request as slow_request_threshold: Duration = HttpLimits::default().slow_request;
+    slow_request as slow_request_threshold: Duration = ClientLimits::default().slow_request;
     /// Timeout for receiving request headers. On a new connection, it starts when the connection is accepted.
-    head_timeout as header_timeout: Duration = HttpLimits::default().head_timeout;
+    head_timeout as header_timeout: Duration = ClientLimits::default().head_timeout;
     /// Close connections that have been idle for this long.
-    idle_timeout: Duration = HttpLimits::default().idle_timeout;
+    idle_timeout: Duration = ClientLimits::default().idle_timeout;
     /// Timeout for receiving a complete request body.
-    body_timeout: Duration = HttpLimits::default().body_timeout;
+    body_timeout: Duration = ClientLimits::default().body_timeout;
     /// Timeout for a request or response body that makes no progress.
-    body_pause_max as body_idle_timeout: Duration = HttpLimits::default().body_pause_max;
+    body_pause_max as body_idle_timeout: Duration = ClientLimits::default().body_pause_max;
     /// Time that open requests have to finish during shutdown.
-    drain_timeout: Duration = HttpLimits::default().drain_timeout;
+    drain_timeout: Duration = ClientLimits::default().drain_timeout;
 
     /// Size at which a partition's Raft log is truncated. A batch of writes that reaches an eighth of this size
     /// triggers truncation early. Entries that a replica still needs are kept, up to log_retain_bytes_max.
@@ -337,8 +338,8 @@ impl Config {
 
     /// The limits of the HTTP face.
     #[must_use]
-    pub fn http_limits(&self) -> HttpLimits {
-        HttpLimits {
+    pub fn http_limits(&self) -> ClientLimits {
+        ClientLimits {
             value_bytes_max: self.value_bytes_max.get(),
             bodies_bytes_max: self.bodies_bytes_max.get(),
             answers_bytes_max: self.answers_bytes_max.get(),

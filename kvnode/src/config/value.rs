@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use placement::{NodeName, Weight, Zone};
 
-use crate::clock::parse_duration;
-use crate::logging::LogFormat;
+use crate::observability::logging::LogFormat;
+use crate::runtime::clock::parse_duration;
 
 /// How often, and with what, a flag is given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kvcore::Time;
 
-use crate::clock;
+use crate::runtime::clock;
 
 /// The longest that a command should be on its way.
 const WAIT_MAX: Duration = Duration::from_millis(500);

@@ -4,6 +4,7 @@
 //! what keeps groups alive: messages of peers, completed syncs, fetched entries.
 
 mod budget;
+pub mod groups;
 mod reply;
 
 use std::time::Duration;
@@ -18,7 +19,7 @@ use metrics::{Counter, counter};
 use placement::{Epoch, NodeId, PartitionId};
 use tokio::sync::oneshot;
 
-use crate::admission::CoreInbox;
+use crate::identity::admission::CoreInbox;
 
 pub use budget::{Budget, Reservation};
 pub(crate) use reply::refusal_of;

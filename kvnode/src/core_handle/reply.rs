@@ -5,8 +5,9 @@ use placement::Epoch;
 use tokio::sync::oneshot;
 
 use super::budget::Reservation;
-use crate::spent::Spent;
-use crate::transport::{Answerer, PeerAnswer, PeerRefusal};
+use crate::rpc::messages::{PeerAnswer, PeerRefusal};
+use crate::rpc::timings::WriteTimings;
+use crate::transport::Answerer;
 
 /// The handle that goes into the core with a request and comes back with the answer.
 #[derive(Debug)]
@@ -24,7 +25,7 @@ enum Destination {
 }
 
 /// What a task of this node gets: the core's answer and, of a slow write, where its time went.
-pub type Answered = (Reply, Option<Spent>);
+pub type Answered = (Reply, Option<WriteTimings>);
 
 impl ReplyTo {
     /// A handle for a task of this node, and the end at which the task waits.
@@ -41,7 +42,7 @@ impl ReplyTo {
     }
 
     /// Answers; `epoch` is the one in force.
-    pub fn answer(self, reply: Reply, epoch: Epoch, spent: Option<Spent>) {
+    pub fn answer(self, reply: Reply, epoch: Epoch, spent: Option<WriteTimings>) {
         // Who hears of the end may send the next one at once.
         drop(self.reservation);
         match self.destination {

@@ -20,13 +20,13 @@ use kvcore::snapshot::BuiltSnapshot;
 use kvcore::snapshot::SnapshotManifest;
 use kvcore::{Event, Generation, GroupId, LogIndex};
 use placement::{NodeId, PartitionBits, PartitionId};
-
-use crate::core_handle::CoreHandle;
-use crate::fatal::AbortOnPanic;
-use crate::lasting::Lasting;
-use crate::threads::lower_priority;
 use storage::snapshot::BuildError;
 use storage::{Compactor, Database, DiskGuard, ReadPoint, chain, store_failed};
+
+use crate::core_handle::CoreHandle;
+use crate::observability::log_once::LogOnce;
+use crate::runtime::fatal::AbortOnPanic;
+use crate::runtime::threads::lower_priority;
 
 /// Work that may wait for the disk.
 #[derive(Debug)]
@@ -84,7 +84,7 @@ pub(super) struct Workshop {
     pub stopping: Arc<AtomicBool>,
     pub newest_digests: NewestDigests,
     /// Snapshots that cannot be built.
-    pub builds: Lasting<()>,
+    pub builds: LogOnce<()>,
 }
 
 /// The space of deleted data is given back when nothing was deleted, nor anything else to do, for this

@@ -11,21 +11,21 @@ use kvcore::message::{Implausible, PeerMessage};
 use kvcore::{Effect, GroupId, Level, Reply};
 use metrics::counter;
 use placement::NodeId;
+use storage::{Database, StoreHandle, SyncThread};
 
 use super::background::{Background, Job, WantedDigest};
 use super::load::LoadReport;
 use super::prefetch::Prefetcher;
-use crate::admission::Admissions;
-use crate::alarms::Alarms;
-use crate::clock;
-use crate::copy::{CopyControl, SnapshotReceiver};
 use crate::core_handle::ReplyTo;
-use crate::groups::GroupWriter;
-use crate::lasting::Lasting;
-use crate::spent::Spent;
+use crate::core_handle::groups::GroupWriter;
+use crate::identity::admission::Admissions;
+use crate::observability::alarms::Alarms;
+use crate::observability::log_once::LogOnce;
+use crate::rpc::timings::WriteTimings;
+use crate::runtime::clock;
+use crate::snapshot::{CopyControl, SnapshotReceiver};
 use crate::transport::Peers;
 use crate::view::ViewHandle;
-use storage::{Database, StoreHandle, SyncThread};
 
 /// Carries out effects. Lives on the core's thread.
 pub(super) struct Executor {
@@ -44,7 +44,7 @@ pub(super) struct Executor {
     /// Messages of the turn, by receiver: they leave together. Receivers stay, their lists go.
     pub outgoing: HashMap<NodeId, Vec<PeerMessage>>,
     /// Nodes whose messages were refused, and for what.
-    pub refused: Lasting<(NodeId, Discriminant<Implausible>)>,
+    pub refused: LogOnce<(NodeId, Discriminant<Implausible>)>,
 }
 
 impl Executor {
@@ -74,7 +74,7 @@ impl Executor {
                 if let Reply::Refused(Refusal::Throttled(limit)) = reply {
                     LoadReport::rejected(limit);
                 }
-                let spent = steps.and_then(|steps| Spent::of(&steps, clock::now()));
+                let spent = steps.and_then(|steps| WriteTimings::of(&steps, clock::now()));
                 // Nodes of an earlier version would not understand it.
                 let spent = spent.filter(|_| self.level() >= Level::SECOND);
                 to.answer(reply, self.view.epoch(), spent);

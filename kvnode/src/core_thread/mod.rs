@@ -15,21 +15,20 @@ use kvcore::cluster::ClusterState;
 use kvcore::storage::Boot;
 use kvcore::{Core, CoreConfig, Event};
 use metrics::{Histogram, histogram};
+use storage::{Database, DiskGuard, StoreHandle, SyncThread, SyncWatch};
 use tokio::sync::oneshot;
 
-use crate::admission::Admissions;
-use crate::alarms::Alarms;
-use crate::clock;
-use crate::copy::{CopyControl, ReceiverParts, SnapshotReceiver};
+use crate::core_handle::groups::{GroupTable, GroupWriter};
 use crate::core_handle::{CoreHandle, Input, ReplyTo};
-use crate::fatal::AbortOnPanic;
-use crate::groups::{GroupTable, GroupWriter};
-use crate::lasting::Lasting;
-use crate::threads::Threads;
+use crate::identity::admission::Admissions;
+use crate::observability::alarms::Alarms;
+use crate::observability::log_once::LogOnce;
+use crate::runtime::clock;
+use crate::runtime::fatal::AbortOnPanic;
+use crate::runtime::threads::Threads;
+use crate::snapshot::{CopyControl, ReceiverParts, SnapshotReceiver};
 use crate::transport::Peers;
 use crate::view::ViewHandle;
-use storage::{Database, DiskGuard, StoreHandle, SyncThread, SyncWatch};
-
 use background::{Background, Workshop};
 use effects::Executor;
 use load::LoadReport;
@@ -93,7 +92,7 @@ impl CoreThread {
                 corrupt_digest: config.faults.corrupt_digest(),
                 stopping: Arc::default(),
                 newest_digests: Arc::default(),
-                builds: Lasting::default(),
+                builds: LogOnce::default(),
             })?,
             prefetcher: Prefetcher::new(database.clone(), handle.clone())?,
             load: LoadReport::new(),
@@ -116,7 +115,7 @@ impl CoreThread {
             copies,
             database: database.clone(),
             outgoing: HashMap::new(),
-            refused: Lasting::default(),
+            refused: LogOnce::default(),
         };
         let store = StoreHandle::new(database);
         let (tell_booted, booted) = oneshot::channel();

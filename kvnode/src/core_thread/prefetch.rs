@@ -18,8 +18,8 @@ use storage::{Database, StoreHandle, WarmRead, chain};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::core_handle::CoreHandle;
-use crate::fatal::AbortOnPanic;
-use crate::threads::never_preempt;
+use crate::runtime::fatal::AbortOnPanic;
+use crate::runtime::threads::never_preempt;
 
 /// Reads in progress on a node: for requests, for one of them, and to warm the cache.
 const READS_MAX: usize = 64;

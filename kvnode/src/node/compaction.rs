@@ -5,8 +5,8 @@ use std::time::Instant;
 use placement::NodeId;
 
 use super::Node;
-use crate::compaction::{CompactionCall, CompactionReport};
-use crate::transport::{PeerAnswer, PeerRequest};
+use crate::rpc::compaction::{CompactionCall, CompactionReport};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 
 impl Node {
     /// Executes a call on this node or another one. The caller has checked the feature level.

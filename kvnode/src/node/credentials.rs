@@ -8,9 +8,9 @@ use kvcore::cluster::{AccessToken, ClusterCommand, Scopes};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::alarms::{Alarms, Standing};
+use crate::observability::alarms::{Alarms, Standing};
 use crate::router::Router;
-use crate::security::Credentials;
+use crate::tls::Credentials;
 use crate::view::{View, ViewHandle};
 
 /// How often the files are looked at.

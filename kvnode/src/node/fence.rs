@@ -11,10 +11,10 @@ use kvcore::identity::Fence;
 use storage::{Note, OpenError};
 
 use super::{Node, StartError};
-use crate::admission::{Admissions, Fenced};
-use crate::alarms::{Alarms, Notice};
 use crate::core_handle::CoreHandle;
-use crate::transport::PeerRequest;
+use crate::identity::admission::{Admissions, Fenced};
+use crate::observability::alarms::{Alarms, Notice};
+use crate::rpc::messages::PeerRequest;
 
 /// Time to tell the other nodes why this one stops.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(2);

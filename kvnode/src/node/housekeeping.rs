@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 use kvcore::Event;
 use kvcore::flow::Pressure;
 use kvcore::message::DiskRoom;
-
-use crate::clock;
-use crate::copy::SnapshotSource;
-use crate::core_handle::CoreHandle;
-use crate::lasting::Lasting;
-use crate::rate_limits::Limiter;
-use crate::reporter::{Reporter, ReporterParts};
-use crate::router::Router;
 use storage::{Database, DiskGuard};
+
+use crate::core_handle::CoreHandle;
+use crate::observability::log_once::LogOnce;
+use crate::rate_limits::Limiter;
+use crate::router::Router;
+use crate::runtime::clock;
+use crate::snapshot::SnapshotSource;
+use crate::status::node_report::{Reporter, ReporterParts};
 
 /// How often store and replicas are looked at.
 const HOUSEKEEPING: Duration = Duration::from_secs(1);
@@ -23,7 +23,7 @@ const DISK_POLL: Duration = Duration::from_millis(100);
 
 /// Tells the core how much room the disk has, and writes out what memory holds where that is scarce.
 pub(super) async fn watch_disk(disk: Arc<DiskGuard>, database: Database, core: CoreHandle) {
-    let checks = Lasting::default();
+    let checks = LogOnce::default();
     let mut told = DiskRoom::Enough;
     loop {
         let (disk, database) = (Arc::clone(&disk), database.clone());

@@ -4,7 +4,9 @@ mod compaction;
 mod credentials;
 mod fence;
 mod housekeeping;
-mod others;
+mod peer_requests;
+mod peer_service;
+pub mod service;
 #[cfg(test)]
 mod tests;
 
@@ -16,47 +18,49 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use kvcore::cluster::Registration;
+use kvcore::decisions::bootstrap::Founded;
+use kvcore::decisions::bootstrap::{FoundingOptions, InitError, SeedInCluster};
 use kvcore::event::Alarm;
 use kvcore::group::GroupSummary;
+use kvcore::report::NodeReport;
 use kvcore::{ClusterClock, ClusterId, CoreConfig, Event, Faults, Settings};
 use placement::{NodeId, NodeName, Weight, Zone};
+use storage::{Database, DiskGuard, OpenError, StorageSettings};
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use crate::alarms::{Alarms, Standing};
-use crate::clock;
-use crate::copy;
-use crate::copy::{ChunkFault, CopyControl, SnapshotSource};
+use crate::control::bootstrap;
+use crate::control::bootstrap::Acceptor;
+use crate::control::eviction::Evictor;
+use crate::control::registration::{Registrar, RegistrationState};
+use crate::control::seeds::Seeds;
+use crate::control::view_refresh::{ViewRefresher, ViewSource, epoch_watch};
+use crate::core_handle::groups::GroupTable;
 use crate::core_handle::{CoreHandle, EndOnDrop};
 use crate::core_thread::{CoreThread, Started};
-use crate::founding;
-use crate::founding::{Acceptor, Founded};
-use crate::groups::GroupTable;
-use crate::hot_keys::HotKeys;
-use crate::identity::LocalNode;
-use crate::lasting::Lasting;
-use crate::listen;
-use crate::logging;
-use crate::logging::{Observer, Observing};
-use crate::peer_service::PeerCalls;
+use crate::identity::local::LocalNode;
+use crate::observability::alarms::{Alarms, Standing};
+use crate::observability::hot_keys::HotKeys;
+use crate::observability::log_once::LogOnce;
+use crate::observability::logging;
+use crate::observability::traffic::Traffic;
 use crate::rate_limits::Limiter;
-use crate::registration::{Registrar, RegistrationState};
-use crate::repairer::Repairer;
-use crate::reporter::{Reporter, ReporterParts};
-use crate::router::{Listings, LocalStore, Router, ServedCounters};
-use crate::security::Credentials;
-use crate::seeds::Seeds;
-use crate::traffic::Traffic;
+use crate::replica::scan::Listings;
+use crate::replica::store::{LocalStore, ServedCounters};
+use crate::router::Router;
+use crate::runtime::{clock, listen};
+use crate::snapshot;
+use crate::snapshot::{ChunkFault, CopyControl, SnapshotSource};
+use crate::status::changes::{Observer, Observing};
+use crate::status::node_report::{Reporter, ReporterParts};
+use crate::tls::Credentials;
 use crate::transport::{Listener, Peers};
 use crate::view::ViewHandle;
-use crate::view_keeper::{ViewKeeper, ViewSource, epoch_watch};
 use crate::watch::Watches;
 use credentials::keep_credentials;
 use housekeeping::{keep_house, share_rate_limits, watch_disk, watch_pressure};
-use kvcore::decisions::bootstrap::{FoundingOptions, InitError, SeedInCluster};
-use kvcore::report::NodeReport;
-use storage::{Database, DiskGuard, OpenError, StorageSettings};
+use peer_service::PeerCalls;
 
 /// Time to give leaderships away before the node stops all the same.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -119,7 +123,7 @@ pub enum StartError {
     Storage(#[from] OpenError),
     /// The data directory is fenced.
     #[error("{}", .0.explain(.1))]
-    Fenced(Box<crate::admission::Fenced>, PathBuf),
+    Fenced(Box<crate::identity::admission::Fenced>, PathBuf),
     /// The opening of the store was interrupted.
     #[error("interrupted while opening the store")]
     Interrupted(#[from] tokio::task::JoinError),
@@ -205,7 +209,7 @@ impl Node {
         let open = move || Database::open(&data_dir, storage);
         let (database, boot, identity) = tokio::task::spawn_blocking(open).await??;
         // Replaying the write-ahead log has filled memtables, which are flushed now.
-        crate::allocator::trim();
+        crate::runtime::allocator::trim();
 
         let registration = Registration {
             id: identity.node,
@@ -227,7 +231,7 @@ impl Node {
         let groups = GroupTable::default();
         let disk = Arc::new(DiskGuard::new(database.path(), config.disk_reserve_bytes));
         let copies = CopyControl::new(core.clone());
-        let copy_threads = copy::threads().map_err(StartError::Thread)?;
+        let copy_threads = snapshot::threads().map_err(StartError::Thread)?;
 
         let (lease, disk_stall) = (config.settings.lease(), config.settings.disk_stall);
         let cluster_clock = Arc::<ClusterClock>::default();
@@ -322,7 +326,7 @@ impl Node {
             acceptor,
             seeds: seeds.clone(),
             state,
-            unreadable: Lasting::default(),
+            unreadable: LogOnce::default(),
             alarms: alarms.clone(),
         };
         let views = ViewSource {
@@ -332,13 +336,13 @@ impl Node {
             router: Arc::clone(&router),
             core: core.clone(),
         };
-        let keeper = ViewKeeper::new(views.clone(), sightings);
+        let keeper = ViewRefresher::new(views.clone(), sightings);
         let mut tasks = Tasks::default();
         tasks.spawn(registrar.run());
         tasks.spawn(keeper.run());
         tasks.spawn(watch_disk(Arc::clone(&disk), database.clone(), core.clone()));
         tasks.spawn(watch_pressure(database.clone(), core.clone()));
-        let repairer = Repairer {
+        let repairer = Evictor {
             view: local.view().clone(),
             groups: groups.clone(),
             reporter: reporter.clone(),
@@ -542,7 +546,7 @@ impl Node {
         founders: Vec<String>,
         options: FoundingOptions,
     ) -> Result<Founded, InitError> {
-        founding::init(&self.local, &self.peers, &self.seeds, founders, options).await
+        bootstrap::init(&self.local, &self.peers, &self.seeds, founders, options).await
     }
 
     /// Gives every leadership away, makes everything durable and stops, within ten seconds.

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kvcore::decisions::bootstrap::FoundingStart;
 use kvcore::decisions::bootstrap::{FoundingOptions, InitError};
 use kvcore::group::GroupSummary;
 use kvcore::partition::{Command, Condition, WriteOutcome};
@@ -18,11 +19,11 @@ use storage::StorageSettings;
 use tempfile::TempDir;
 
 use super::{Node, NodeConfig};
-use crate::clock;
-use crate::founding::FoundingStart;
-use crate::registration::RegistrationState;
-use crate::router::{Consistency, RequestError, RequestOptions};
-use crate::transport::{PeerAnswer, PeerRequest};
+use crate::control::registration::RegistrationState;
+use crate::router::{Consistency, RequestOptions};
+use crate::rpc::error::RequestError;
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::runtime::clock;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 

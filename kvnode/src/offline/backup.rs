@@ -12,9 +12,9 @@ use kvapi::claim::{MIRROR_KEY, RESTORE_KEY};
 use storage::{OpenError, StoppedStore, chain, with_original_paths};
 
 use super::choose::{Choice, History};
-use super::write::{self, Writer};
-use super::{Error, say, warn};
-use crate::clock;
+use super::write::Writer;
+use super::{Error, say, warn, write};
+use crate::runtime::clock;
 
 /// Write a backup from the data directories of stopped nodes
 ///

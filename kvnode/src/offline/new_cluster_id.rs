@@ -11,7 +11,7 @@ use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Error, lock, not_changed, say};
-use crate::admission::{Starts, read_note};
+use crate::identity::admission::{Starts, read_note};
 use crate::transport::FORGOTTEN_DOMAIN;
 
 /// Turn copied data directories into a separate cluster

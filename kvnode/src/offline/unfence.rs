@@ -7,8 +7,8 @@ use kvcore::identity::{Fence, Rejection};
 use storage::Note;
 
 use super::{Error, lock, not_changed, say};
-use crate::admission::{Fenced, Starts, read_note};
-use crate::clock;
+use crate::identity::admission::{Fenced, Starts, read_note};
+use crate::runtime::clock;
 
 /// Let a fenced node start again
 ///

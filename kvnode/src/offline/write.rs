@@ -11,7 +11,7 @@ use backup::{
 use kvapi::moment::utc;
 
 use super::Error;
-use crate::clock;
+use crate::runtime::clock;
 
 /// Memory for sorting; the rest goes to nameless files in the backup's directory.
 const SORTED_BYTES_MAX: usize = 256 << 20;

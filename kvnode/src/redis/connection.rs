@@ -14,15 +14,16 @@ use tokio::time::timeout;
 
 use super::errors::{STRANGER, no_room, of_refusal};
 use super::keys::Keys;
-use super::places::Place;
-use super::serve::Face;
+use super::serve::HttpServer;
 use super::session::Session;
-use crate::http::body::{BodyError, Pieces};
-use crate::http::problem::of_body;
-use crate::http::serve::raised;
-use crate::http::{Caller, ConnectionQuotas, Quotas, Share};
-use crate::metrics::RedisOperation;
-use crate::security::Entrance;
+use super::slots::Place;
+use crate::frontend::accept::raised;
+use crate::frontend::auth::Caller;
+use crate::frontend::quotas::{ConnectionQuotas, Quotas, Share};
+use crate::frontend::reading::{BodyError, Pieces};
+use crate::frontend::rejection::of_body;
+use crate::observability::metrics::RedisOperation;
+use crate::tls::Entrance;
 
 /// Room that an idle connection has for the next requests.
 const READ_BYTES_MIN: usize = 4 << 10;
@@ -60,7 +61,7 @@ impl From<io::Error> for End {
 
 /// A connection.
 pub struct Connection {
-    face: Arc<Face>,
+    face: Arc<HttpServer>,
     place: Arc<Place>,
     stream: Stream,
     session: Session,
@@ -81,8 +82,8 @@ pub struct Connection {
 
 impl Connection {
     /// A connection that came in this way.
-    pub fn new(face: Arc<Face>, place: Arc<Place>, stream: Stream, session: Session) -> Self {
-        let value_bytes_max = face.app.limits().value_bytes_max;
+    pub fn new(face: Arc<HttpServer>, place: Arc<Place>, stream: Stream, session: Session) -> Self {
+        let value_bytes_max = face.frontend.limits().value_bytes_max;
         let limits = ParserLimits {
             argument_bytes_max: value_bytes_max.max(BESIDE_VALUE_BYTES),
             request_bytes_max: value_bytes_max.max(BATCH_BYTES_MAX) + BESIDE_VALUE_BYTES,
@@ -137,7 +138,7 @@ impl Connection {
     }
 
     fn caller(&self) -> Caller {
-        self.session.caller(&self.face.app)
+        self.session.caller(&self.face.frontend)
     }
 
     /// Takes the next request off the input, if it is there.
@@ -145,7 +146,7 @@ impl Connection {
         if let Some(ahead) = self.ahead.take() {
             return ahead;
         }
-        let now_ms = || self.face.app.service().clock_ms();
+        let now_ms = || self.face.frontend.service().clock_ms();
         let Some(request) = self.parser.next(&mut self.input)? else { return Ok(None) };
         Ok(Some(match request {
             Request::Command(words) => {
@@ -164,9 +165,9 @@ impl Connection {
         if !self.parser.is_within_request() {
             self.held = None;
         }
-        let (app, place) = (Arc::clone(&self.face.app), Arc::clone(&self.place));
+        let (frontend, place) = (Arc::clone(&self.face.frontend), Arc::clone(&self.place));
         self.parser.treat_as_stranger(matches!(self.caller(), Caller::Nobody));
-        let limits = app.limits();
+        let limits = frontend.limits();
         if self.input.is_empty() && !self.parser.is_within_request() {
             place.note_idle();
             let is_stranger = matches!(self.caller(), Caller::Nobody);
@@ -230,7 +231,7 @@ impl Connection {
     }
 
     fn quotas(&self) -> Arc<Quotas> {
-        self.face.app.quotas_of_client(&self.quotas, self.caller().token_id())
+        self.face.frontend.quotas_of_client(&self.quotas, self.caller().token_id())
     }
 
     /// Executes a request, and those after it that can share its entry of the log.
@@ -238,9 +239,9 @@ impl Connection {
         let caller = self.caller();
         let is_stranger = matches!(caller, Caller::Nobody);
         let face = Arc::clone(&self.face);
-        let keys = Keys::new(&face.app, &caller);
+        let keys = Keys::new(&face.frontend, &caller);
         let (operation, started) = (operation_of(&call), Instant::now());
-        let note = |count| face.app.metrics().redis.note(operation, count, started.elapsed());
+        let note = |count| face.frontend.metrics().redis.note(operation, count, started.elapsed());
         let reply = match call {
             Ok(call) if is_stranger && !call.is_for_strangers() => {
                 Err(Reply::Error(STRANGER.to_owned()))
@@ -278,7 +279,7 @@ impl Connection {
                 return Err(End::Now);
             }
             Ok(Call::Session(call)) => {
-                let reply = Box::pin(self.session.answer(&face.app, call)).await;
+                let reply = Box::pin(self.session.answer(&face.frontend, call)).await;
                 self.parser.treat_as_stranger(matches!(self.caller(), Caller::Nobody));
                 reply
             }
@@ -307,7 +308,7 @@ impl Connection {
     }
 
     fn has_room_for_value(&self) -> bool {
-        self.quotas().answers.take(self.face.app.limits().value_bytes_max).is_some()
+        self.quotas().answers.take(self.face.frontend.limits().value_bytes_max).is_some()
     }
 
     /// Adds a reply that may be long. Without memory for it, a command that has changed nothing is refused.
@@ -337,7 +338,7 @@ impl Connection {
         if self.output.is_empty() {
             return Ok(());
         }
-        let pause_max = self.face.app.limits().body_pause_max;
+        let pause_max = self.face.frontend.limits().body_pause_max;
         while self.output.has_remaining() {
             if timeout(pause_max, self.stream.write_buf(&mut self.output)).await?? == 0 {
                 return Err(io::ErrorKind::WriteZero.into());

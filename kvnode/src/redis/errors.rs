@@ -4,9 +4,9 @@ use kvapi::ProblemCode;
 use kvapi::problem::{Outcome, Retry};
 use kvredis::Reply;
 
-use crate::http::App;
-use crate::http::problem::{Refusal, of_request};
-use crate::router::RequestError;
+use crate::frontend::rejection::{Refusal, of_request};
+use crate::frontend::state::Frontend;
+use crate::rpc::error::RequestError;
 
 /// Of somebody who has to say first who they are.
 pub const STRANGER: &str = "NOAUTH Authentication required.";
@@ -30,7 +30,7 @@ pub fn is_failure(error: &Reply) -> bool {
 
 /// For a command whose reply there is no memory for.
 pub fn no_room() -> Reply {
-    of_refusal(crate::http::answers::too_many())
+    of_refusal(crate::frontend::rejection::too_many())
 }
 
 /// What a client is told.
@@ -54,6 +54,6 @@ pub fn of_refusal(refusal: Refusal) -> Reply {
 }
 
 /// What a client is told of a request that was not served.
-pub fn of_error(app: &App, error: RequestError) -> Reply {
-    of_refusal(of_request(error, app.service().view().as_deref()))
+pub fn of_error(frontend: &Frontend, error: RequestError) -> Reply {
+    of_refusal(of_request(error, frontend.service().view().as_deref()))
 }

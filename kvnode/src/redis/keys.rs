@@ -15,9 +15,12 @@ use kvredis::{Combine, Context, Effect, Event, Operation, Reply, Scan, glob};
 use super::connection::UNCOUNTED_BYTES;
 use super::cursors::Cursors;
 use super::errors::{is_repeatable, no_room, of_error, of_refusal};
-use crate::http::{App, Caller, Need, Quotas, require_level};
-use crate::listing::KeyRange;
-use crate::router::{Consistency, KeyPage, RequestError, RequestOptions};
+use crate::frontend::auth::{Caller, Need};
+use crate::frontend::quotas::Quotas;
+use crate::frontend::state::Frontend;
+use crate::router::{Consistency, KeyPage, RequestOptions};
+use crate::rpc::error::RequestError;
+use crate::rpc::listing::KeyRange;
 
 /// Keys of one command that are read or written at a time.
 const KEYS_AT_ONCE_MAX: usize = 16;
@@ -26,26 +29,26 @@ const KEYS_IN_A_ROW_MAX: usize = 64;
 
 /// The keys, for one command of somebody.
 pub struct Keys<'a> {
-    app: &'a App,
+    frontend: &'a Frontend,
     caller: &'a Caller,
     options: RequestOptions,
 }
 
 impl<'a> Keys<'a> {
     /// For a command that begins now.
-    pub fn new(app: &'a App, caller: &'a Caller) -> Self {
-        let deadline = Instant::now() + app.limits().request_timeout;
-        Self { app, caller, options: RequestOptions { direct: false, deadline } }
+    pub fn new(frontend: &'a Frontend, caller: &'a Caller) -> Self {
+        let deadline = Instant::now() + frontend.limits().request_timeout;
+        Self { frontend, caller, options: RequestOptions { direct: false, deadline } }
     }
 
     fn context(&self) -> Context {
-        let now_ms = self.app.service().clock_ms();
-        Context { now_ms, value_bytes_max: self.app.limits().value_bytes_max }
+        let now_ms = self.frontend.service().clock_ms();
+        Context { now_ms, value_bytes_max: self.frontend.limits().value_bytes_max }
     }
 
     /// Refuses what the caller may not do, and what older nodes would not understand.
     fn require<'b>(&self, needs: impl IntoIterator<Item = Need<'b>>) -> Result<(), Reply> {
-        let level = require_level(self.app, Level::FOURTH, "the Redis protocol");
+        let level = self.frontend.require_level(Level::FOURTH, "the Redis protocol");
         let mut needs = needs.into_iter();
         level
             .and_then(|()| needs.try_for_each(|need| self.caller.require(need)))
@@ -71,8 +74,8 @@ impl<'a> Keys<'a> {
                 Effect::Answer(reply) => return Ok(reply),
                 Effect::Read => {
                     let (key, how) = (operation.key.clone(), Consistency::Linearizable);
-                    let served = self.app.service().read(key, how, self.options).await;
-                    Event::Read(served.map_err(|error| of_error(self.app, error))?.value)
+                    let served = self.frontend.service().read(key, how, self.options).await;
+                    Event::Read(served.map_err(|error| of_error(self.frontend, error))?.value)
                 }
                 Effect::Write(writes) => {
                     let outcome = self.write(command_of(writes)).await?;
@@ -82,14 +85,14 @@ impl<'a> Keys<'a> {
             effect = operation.next(event, &self.context());
             if !matches!(effect, Effect::Answer(_)) && Instant::now() >= self.options.deadline {
                 // Others were faster every time.
-                return Err(of_error(self.app, RequestError::Overloaded));
+                return Err(of_error(self.frontend, RequestError::Overloaded));
             }
         }
     }
 
     async fn write(&self, command: Command) -> Result<WriteOutcome, Reply> {
-        let served = self.app.service().write(command, self.options).await;
-        Ok(served.map_err(|error| of_error(self.app, error))?.value)
+        let served = self.frontend.service().write(command, self.options).await;
+        Ok(served.map_err(|error| of_error(self.frontend, error))?.value)
     }
 
     /// Does several things to one key, each of which is one write. They share an entry of the log.
@@ -239,8 +242,8 @@ impl<'a> Keys<'a> {
         let range =
             KeyRange { prefix, after, keys_max, bytes_max: PAGE_BYTES_MAX, keys_only: true };
         let (order, deadline) = (ScanOrder::Partition, self.options.deadline);
-        let listed = self.app.service().list(range, order, Default::default(), deadline).await;
-        listed.map_err(|error| of_error(self.app, error))
+        let listed = self.frontend.service().list(range, order, Default::default(), deadline).await;
+        listed.map_err(|error| of_error(self.frontend, error))
     }
 
     /// Removes all keys, for tests.
@@ -251,7 +254,7 @@ impl<'a> Keys<'a> {
         self.require([Need::Write(b"")])?;
         loop {
             // Each page has the time of a command.
-            let next = Self::new(self.app, self.caller);
+            let next = Self::new(self.frontend, self.caller);
             let page = next.page(Bytes::new(), None, PAGE_KEYS_MAX).await?;
             if page.records.is_empty() {
                 return Ok(Reply::OK);
@@ -279,9 +282,9 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::http::HttpLimits;
+    use crate::frontend::limits::ClientLimits;
     use crate::http::tests::fake::{Fake, first_view};
-    use crate::metrics::Metrics;
+    use crate::observability::metrics::Metrics;
     use crate::view::View;
 
     #[tokio::test]
@@ -294,11 +297,11 @@ mod tests {
         let caller = Caller::Holder(Arc::new(View::new(Arc::new(state))), AccessTokenId(1));
         let (_stop, stopping) = watch::channel(false);
         let (fake, metrics) = (Arc::new(Fake::founded()), Arc::new(Metrics::new()));
-        let app = App::new(fake, HttpLimits::default(), metrics, stopping);
+        let frontend = Frontend::new(fake, ClientLimits::default(), metrics, stopping);
         for (second, is_allowed) in [("{t}a2", true), ("{t}b", false)] {
             let pairs = vec![("{t}a1".into(), "v".into()), (second.into(), "v".into())];
             let reply =
-                Keys::new(&app, &caller).together(Together { pairs, only_new: false }).await;
+                Keys::new(&frontend, &caller).together(Together { pairs, only_new: false }).await;
             assert_eq!(reply.is_ok(), is_allowed, "{second}: {reply:?}");
         }
     }

@@ -12,8 +12,8 @@ mod connection;
 mod cursors;
 mod errors;
 mod keys;
-mod places;
 mod serve;
 mod session;
+mod slots;
 
 pub use serve::serve;

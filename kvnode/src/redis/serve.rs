@@ -17,12 +17,13 @@ use tokio::time::timeout;
 
 use super::connection::{Connection, turn_away};
 use super::cursors::Cursors;
-use super::places::{Place, Places};
 use super::session::Session;
-use crate::http::serve::{enter, farewell, pause_after};
-use crate::http::{App, Quota};
-use crate::lasting::Lasting;
-use crate::security::Entrance;
+use super::slots::{Place, Slots};
+use crate::frontend::accept::{enter, farewell, pause_after};
+use crate::frontend::quotas::Quota;
+use crate::frontend::state::Frontend;
+use crate::observability::log_once::LogOnce;
+use crate::tls::Entrance;
 
 /// One part in so many of all places is kept free, if need be by ending idle connections.
 const RESERVE: usize = 16;
@@ -31,12 +32,12 @@ const SILENCE_MAX: Duration = Duration::from_secs(300);
 
 /// What the connections of Redis clients share.
 #[derive(Debug)]
-pub struct Face {
+pub struct HttpServer {
     /// What they share with those of HTTP clients.
-    pub app: Arc<App>,
+    pub frontend: Arc<Frontend>,
     /// Where listings go on.
     pub cursors: Cursors,
-    places: Places,
+    places: Slots,
     connections: Arc<Quota>,
     port: u16,
     started: Instant,
@@ -45,15 +46,15 @@ pub struct Face {
     open: Gauge,
 }
 
-impl Face {
-    fn new(app: Arc<App>, port: u16) -> Self {
+impl HttpServer {
+    fn new(frontend: Arc<Frontend>, port: u16) -> Self {
         let answered =
             |result: &'static str| counter!("ringkv_redis_commands_total", "result" => result);
         Self {
-            connections: Quota::new(app.limits().connections_max),
-            app,
+            connections: Quota::new(frontend.limits().connections_max),
+            frontend,
             cursors: Cursors::default(),
-            places: Places::default(),
+            places: Slots::default(),
             port,
             started: Instant::now(),
             last_id: AtomicI64::new(0),
@@ -75,12 +76,12 @@ impl Face {
     /// What clients can ask of the node.
     pub fn facts(&self) -> Facts {
         Facts {
-            node: self.app.service().node_name().to_string(),
+            node: self.frontend.service().node_name().to_string(),
             version: env!("CARGO_PKG_VERSION"),
             port: self.port,
             uptime_seconds: self.started.elapsed().as_secs(),
             connections: self.connections.used(),
-            value_bytes_max: self.app.limits().value_bytes_max,
+            value_bytes_max: self.frontend.limits().value_bytes_max,
         }
     }
 }
@@ -88,11 +89,11 @@ impl Face {
 /// Serves connections until `stop` holds true, then lets commands under way end, within a bound.
 ///
 /// Returns when no connection is left.
-pub async fn serve(listener: TcpListener, app: Arc<App>, stop: watch::Receiver<bool>) {
+pub async fn serve(listener: TcpListener, frontend: Arc<Frontend>, stop: watch::Receiver<bool>) {
     let port = listener.local_addr().map_or(0, |address| address.port());
-    let face = Arc::new(Face::new(app, port));
-    let most = face.app.limits().connections_max;
-    let accepts = Lasting::default();
+    let face = Arc::new(HttpServer::new(frontend, port));
+    let most = face.frontend.limits().connections_max;
+    let accepts = LogOnce::default();
     let mut tasks = JoinSet::new();
     let mut farewell = pin!(farewell(stop));
     let (close, closing) = watch::channel(false);
@@ -124,7 +125,7 @@ pub async fn serve(listener: TcpListener, app: Arc<App>, stop: watch::Receiver<b
     drop(listener);
     close.send_replace(true);
     let all_ended = async { while tasks.join_next().await.is_some() {} };
-    if timeout(face.app.limits().drain_timeout, all_ended).await.is_err() {
+    if timeout(face.frontend.limits().drain_timeout, all_ended).await.is_err() {
         tracing::info!("closed {} Redis connections that did not finish in time", tasks.len());
         tasks.shutdown().await;
     }
@@ -132,7 +133,7 @@ pub async fn serve(listener: TcpListener, app: Arc<App>, stop: watch::Receiver<b
 
 async fn connection(
     stream: TcpStream,
-    face: Arc<Face>,
+    face: Arc<HttpServer>,
     place: Arc<Place>,
     closing: watch::Receiver<bool>,
 ) {
@@ -140,7 +141,7 @@ async fn connection(
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(SILENCE_MAX));
     let address = stream.peer_addr().ok();
-    let Some((stream, entrance)) = enter(stream, &face.app).await else { return };
+    let Some((stream, entrance)) = enter(stream, &face.frontend).await else { return };
     if entrance == Entrance::Unencrypted {
         return turn_away(stream, entrance).await;
     }

@@ -8,8 +8,9 @@ use kvcore::cluster::AccessTokenId;
 use kvredis::{Protocol, REDIS_VERSION, Reply, call};
 
 use super::errors::STRANGER;
-use crate::http::{App, Caller};
-use crate::security::{Credentials, Entrance};
+use crate::frontend::auth::Caller;
+use crate::frontend::state::Frontend;
+use crate::tls::{Credentials, Entrance};
 
 const WRONG: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 const NO_PASSWORD: &str = "AUTH <password> called without any password configured for the \
@@ -40,38 +41,42 @@ impl Session {
     }
 
     /// Who the client is by now: its token may have been changed, revoked, or have expired.
-    pub fn caller(&self, app: &App) -> Caller {
+    pub fn caller(&self, frontend: &Frontend) -> Caller {
         match (self.entrance, &self.token) {
             (Entrance::Open, _) => Caller::Anybody,
             (Entrance::Operator, _) => Caller::Operator,
             (Entrance::Encrypted, Some(token)) => {
-                Caller::known(app, token).ok().flatten().unwrap_or_default()
+                Caller::known(frontend, token).ok().flatten().unwrap_or_default()
             }
             (Entrance::Encrypted, None) | (Entrance::Unencrypted, _) => Caller::Nobody,
         }
     }
 
     /// Answers what is asked of the connection alone.
-    pub async fn answer(&mut self, app: &App, call: call::Session) -> Result<Reply, Reply> {
+    pub async fn answer(
+        &mut self,
+        frontend: &Frontend,
+        call: call::Session,
+    ) -> Result<Reply, Reply> {
         match call {
             call::Session::Hello { protocol, credentials, name } => {
                 if let Some((user, password)) = credentials {
-                    self.log_in(app, Some(&user), &password).await?;
+                    self.log_in(frontend, Some(&user), &password).await?;
                 }
                 if let Some(name) = name {
                     self.name = name;
                 }
-                if matches!(self.caller(app), Caller::Nobody) {
+                if matches!(self.caller(frontend), Caller::Nobody) {
                     return Err(Reply::Error(STRANGER_SAYS_HELLO.to_owned()));
                 }
                 self.protocol = protocol.unwrap_or(self.protocol);
                 Ok(self.hello())
             }
             call::Session::Authenticate { user, password } => {
-                if user.is_none() && app.credentials().is_none() {
+                if user.is_none() && frontend.credentials().is_none() {
                     return Err(Reply::error(NO_PASSWORD));
                 }
-                self.log_in(app, user.as_ref(), &password).await?;
+                self.log_in(frontend, user.as_ref(), &password).await?;
                 Ok(Reply::OK)
             }
             call::Session::Id => Ok(Reply::Number(self.id)),
@@ -116,7 +121,7 @@ impl Session {
     /// Lets the client in by a token of the cluster.
     async fn log_in(
         &mut self,
-        app: &App,
+        frontend: &Frontend,
         user: Option<&Bytes>,
         password: &Bytes,
     ) -> Result<(), Reply> {
@@ -133,11 +138,11 @@ impl Session {
         let (user, password) = user.zip(text(password)).ok_or_else(wrong)?;
         let token = match token_of(&user, &password) {
             Some(token) => Some(token),
-            None if user == DEFAULT_USER => token_by_secret(app, &password).await,
+            None if user == DEFAULT_USER => token_by_secret(frontend, &password).await,
             None => None,
         };
         let token = token.ok_or_else(wrong)?;
-        Caller::of_token(app, &token).await.map_err(|_| wrong())?;
+        Caller::of_token(frontend, &token).await.map_err(|_| wrong())?;
         self.token = Some(token);
         Ok(())
     }
@@ -156,20 +161,20 @@ fn token_of(user: &str, password: &str) -> Option<Token> {
 }
 
 /// The token with a secret. It may have been made a moment ago.
-async fn token_by_secret(app: &App, secret: &str) -> Option<Token> {
+async fn token_by_secret(frontend: &Frontend, secret: &str) -> Option<Token> {
     let with_id = |AccessTokenId(id)| Token::parse(&format!("rk_{id:016x}_{secret}"));
     let hash = with_id(AccessTokenId(0))?.hash();
     let find = || {
-        let view = app.service().view();
+        let view = frontend.service().view();
         let tokens = view.as_ref().map(|view| &view.state.access_tokens.by_id);
         let known = tokens.into_iter().flatten().find(|(_, token)| token.hash == hash);
-        let first = || app.credentials().and_then(Credentials::first_token);
+        let first = || frontend.credentials().and_then(Credentials::first_token);
         known.map(|(id, _)| *id).or_else(|| Some(first().filter(|(_, it)| *it == hash)?.0))
     };
     if let Some(id) = find() {
         return with_id(id);
     }
-    app.catch_up().await;
+    frontend.catch_up().await;
     with_id(find()?)
 }
 

@@ -5,21 +5,18 @@
 //! * A write goes to another node only after an explicit "not applied", or if no byte of it left.
 //! * The view chooses whom to ask; whether the asked may answer is Raft's decision.
 
-mod admission;
-mod contents;
+mod backup;
+mod coalesce;
+pub mod contents;
 mod counts;
-mod error;
 mod events;
-mod follower;
+mod follower_reads;
 mod hints;
-mod joined;
-mod local;
 mod read_only;
 mod request;
 mod route;
 mod scan;
 mod silent;
-mod sizes;
 
 #[cfg(test)]
 mod tests;
@@ -36,24 +33,23 @@ use kvcore::{GroupId, LogIndex};
 use placement::{Epoch, NodeId, NodeName, PartitionId, Placement};
 use tokio::sync::Semaphore;
 
-use crate::clock;
-use crate::identity::LocalNode;
+use crate::identity::local::LocalNode;
 use crate::rate_limits::RatesByPrefix;
-use crate::spent::Spent;
+use crate::replica::sizes::{check_command, check_key};
+use crate::replica::store::Written;
+use crate::replica::store::{LocalStore, Stored};
+use crate::rpc::error::RequestError;
+use crate::rpc::timings::WriteTimings;
+use crate::runtime::clock;
 use crate::transport::Peers;
 use crate::view::View;
+use coalesce::Coalesced;
 use counts::RouteCounts;
 use hints::LeaderHints;
-use joined::Joined;
-use request::{Order, Read, Shares, Transfer, Write, Written};
-use silent::SilentNodes;
-use sizes::{check_command, check_key};
-
-pub use error::{Outcome, RequestError};
 pub use kvapi::Consistency;
-pub(crate) use local::{LocalStore, ServedCounters, Stored};
+use request::{Order, Read, Shares, Transfer, Write};
 pub use scan::KeyPage;
-pub(crate) use scan::Listings;
+use silent::SilentNodes;
 
 /// How a request is to be served.
 #[derive(Clone, Copy, Debug)]
@@ -79,7 +75,7 @@ pub struct Served<T> {
     /// committed, 0 on the leader. What was committed later than that may be missing.
     pub staleness_ms: Option<u64>,
     /// For a write that took long: where the time went.
-    pub spent: Option<Spent>,
+    pub spent: Option<WriteTimings>,
 }
 
 /// Where a key lives, and who leads there.
@@ -106,18 +102,18 @@ pub struct Router {
     /// Places for those who have a snapshot of one, and wait to read it.
     snapshots: Arc<Semaphore>,
     /// Reads of a key that wait for its leader.
-    reads: Joined<Bytes, Result<(Stored, NodeId), RequestError>>,
+    reads: Coalesced<Bytes, Result<(Stored, NodeId), RequestError>>,
     /// Questions how far the leader of a partition is.
-    indexes: Joined<(PartitionId, NodeId), Option<LogIndex>>,
+    indexes: Coalesced<(PartitionId, NodeId), Option<LogIndex>>,
 }
 
 impl Router {
     pub(crate) fn new(node: LocalNode, store: LocalStore, peers: Peers) -> Self {
         let (hints, silent) = (LeaderHints::default(), SilentNodes::default());
         let (routed, listings) = (RouteCounts::default(), Semaphore::new(scan::LISTINGS_MAX));
-        let (reads, indexes) = (Joined::default(), Joined::default());
-        let readers = Arc::new(Semaphore::new(contents::READERS_MAX));
-        let snapshots = Arc::new(Semaphore::new(contents::SNAPSHOTS_MAX));
+        let (reads, indexes) = (Coalesced::default(), Coalesced::default());
+        let readers = Arc::new(Semaphore::new(backup::READERS_MAX));
+        let snapshots = Arc::new(Semaphore::new(backup::SNAPSHOTS_MAX));
         Self {
             node,
             store,

@@ -10,7 +10,8 @@ use kvcore::partition::{Command, WriteOutcome};
 use kvcore::{GroupId, Version};
 
 use super::request::Write;
-use super::{RequestError, RequestOptions, Router};
+use super::{RequestOptions, Router};
+use crate::rpc::error::RequestError;
 
 /// Partitions that are asked at a time.
 const ASKED_AT_ONCE: usize = 256;

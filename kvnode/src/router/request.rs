@@ -6,14 +6,13 @@ use std::time::Instant;
 use bytes::Bytes;
 use kvcore::GroupId;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
-use kvcore::partition::{Command, WriteOutcome};
+use kvcore::partition::Command;
 use placement::{NodeId, PartitionId};
 
 use super::Consistency;
-use super::local::{LocalStore, Stored};
 use crate::rate_limits::RatesByPrefix;
-use crate::spent::Spent;
-use crate::transport::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::replica::store::{LocalStore, Stored, Written};
+use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
 
 /// A request to the leader of a group.
 pub(super) trait Request: Clone + Send + Sync {
@@ -47,24 +46,6 @@ pub(super) trait Request: Clone + Send + Sync {
 pub(super) struct Write {
     pub partition: PartitionId,
     pub command: Command,
-}
-
-/// A command that was executed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Written {
-    pub outcome: WriteOutcome,
-    /// Where the time went, if it took long.
-    pub spent: Option<Spent>,
-}
-
-impl Written {
-    /// What a partition's log has made of a command, unless it refused it.
-    pub fn of(outcome: WriteOutcome, spent: Option<Spent>) -> Result<Self, PeerRefusal> {
-        match outcome {
-            WriteOutcome::ReadOnly { until_ms } => Err(PeerRefusal::ReadOnly { until_ms }),
-            outcome => Ok(Self { outcome, spent }),
-        }
-    }
 }
 
 impl Request for Write {

@@ -10,8 +10,10 @@ use placement::NodeId;
 use tokio::time::sleep;
 
 use super::request::Request;
-use super::{RequestError, RequestOptions, Router};
-use crate::transport::{CallError, NotSent, PeerRefusal, PeerRequest};
+use super::{RequestOptions, Router};
+use crate::rpc::error::RequestError;
+use crate::rpc::messages::{PeerRefusal, PeerRequest};
+use crate::transport::{CallError, NotSent};
 use crate::view::View;
 
 /// Pause after every node that might lead was asked in vain; doubled each time.

@@ -9,22 +9,21 @@ use kvcore::message::PeerMessage;
 use kvcore::partition::{Action, Command, Condition, Once, Write, WriteOutcome};
 use kvcore::{Event, Faults, GroupId, NotLeader, Refusal, Reply, Version};
 use placement::{Epoch, NodeId};
+use storage::{Database, StorageSettings};
 use tempfile::TempDir;
 
 use super::route::ATTEMPT;
-use super::{
-    Consistency, Listings, LocalStore, Outcome, RequestError, RequestOptions, Router,
-    ServedCounters,
-};
+use super::{Consistency, RequestOptions, Router};
+use crate::core_handle::groups::GroupTable;
 use crate::core_handle::{CoreHandle, Input, ReplyTo};
-use crate::groups::GroupTable;
-use crate::hot_keys::HotKeys;
+use crate::observability::hot_keys::HotKeys;
 use crate::rate_limits::Limiter;
+use crate::replica::scan::Listings;
+use crate::replica::store::{LocalStore, ServedCounters};
+use crate::rpc::error::{Outcome, RequestError};
+use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
 use crate::transport::tests::support::{CLUSTER, member, registration, socket, state};
-use crate::transport::{
-    Answerer, Listener, PeerAnswer, PeerRefusal, PeerRequest, PeerService, Peers,
-};
-use storage::{Database, StorageSettings};
+use crate::transport::{Answerer, Listener, PeerService, Peers};
 
 /// What a node does with the next request for a key.
 #[derive(Debug)]

@@ -13,8 +13,8 @@ use tokio::sync::{Notify, mpsc};
 use super::body::append_answer;
 use super::frame::{FrameError, FrameKind, Sender, append_frame};
 use super::outbox::{BUFFER_BYTES_KEPT, FRAME_BYTES_SOFT};
-use super::request::{PeerAnswer, PeerRefusal};
-use crate::identity::LocalNode;
+use crate::identity::local::LocalNode;
+use crate::rpc::messages::{PeerAnswer, PeerRefusal};
 
 /// Requests of one connection that may be under way.
 const UNDER_WAY_MAX: usize = 8192;

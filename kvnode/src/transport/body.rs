@@ -16,8 +16,8 @@ use protobuf::{Message as _, ProtobufError};
 use raft::eraftpb::Message;
 use thiserror::Error;
 
-use super::request::{PeerAnswer, PeerRequest, state_size};
 use super::scan::count_entries;
+use crate::rpc::messages::{PeerAnswer, PeerRequest, state_size};
 
 /// The most messages and entries, or requests, or answers, that one frame may hold. A few bytes on
 /// the wire become a hundred in memory: this keeps a hostile frame from becoming a flood.

@@ -14,14 +14,14 @@ use thiserror::Error;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 
+use super::admission::Wire;
 use super::body::{append_request, parse_answers};
 use super::frame::{FrameError, FrameKind, FrameReader, Sender, append_frame};
 use super::halves::ReadHalf;
 use super::hello::{Channel, Greeted};
 use super::link::Link;
-use super::meeting::Wire;
 use super::outbox::{BUFFER_BYTES_KEPT, FRAME_BYTES_SOFT};
-use super::request::{PeerAnswer, PeerRequest};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 
 /// Requests that may wait for one connection.
 const QUEUE_MAX: usize = 4096;

@@ -18,11 +18,11 @@ use kvcore::level::UnsupportedLevel;
 use kvcore::{ClusterId, Level};
 use placement::{Epoch, NodeId};
 use thiserror::Error;
-
-use crate::identity::LocalNode;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::identity::local::LocalNode;
 
 /// Bytes of a header.
 pub const HEADER_BYTES: usize = 60;

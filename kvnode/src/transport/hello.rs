@@ -16,12 +16,12 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+use super::admission::{NotMet, Wire};
 use super::frame::{Frame, FrameError, FrameKind, FrameReader, Sender, append_frame};
 use super::halves::split;
-use super::meeting::{NotMet, Wire};
 use super::socket;
-use crate::admission::Pass;
-use crate::identity::LocalNode;
+use crate::identity::admission::Pass;
+use crate::identity::local::LocalNode;
 use crate::view::View;
 
 /// How long the other end may take to accept a connection.

@@ -13,8 +13,8 @@ use tokio::time::timeout;
 use super::frame::FrameError;
 use super::hello::{Channel, ConnectError, Greeted, dial};
 use super::socket::BackOff;
-use crate::identity::LocalNode;
-use crate::lasting::Lasting;
+use crate::identity::local::LocalNode;
+use crate::observability::log_once::LogOnce;
 
 /// Why peers cannot be reached now, for people, and since when.
 #[derive(Clone, Debug, Default)]
@@ -52,13 +52,13 @@ pub(super) struct Link {
     /// Changes when the peer connects to this node.
     greetings: watch::Receiver<()>,
     /// What the peer did wrong on its connections.
-    breaches: Lasting<&'static str>,
+    breaches: LogOnce<&'static str>,
 }
 
 impl Link {
     pub fn new(local: LocalNode, node: NodeId, troubles: Troubles) -> Self {
         let greetings = local.greetings_of(node);
-        Self { local, troubles, back_off: BackOff::new(), greetings, breaches: Lasting::default() }
+        Self { local, troubles, back_off: BackOff::new(), greetings, breaches: LogOnce::default() }
     }
 
     /// Waits before the next dial. Returns `true` early if the peer has connected to this node since the last dial

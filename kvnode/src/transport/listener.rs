@@ -1,6 +1,6 @@
 //! The way in from all other nodes.
 //!
-//! Whoever connects has a bounded time to greet, and its [place](super::places) among the others. A connection that
+//! Whoever connects has a bounded time to greet, and its [place](super::slots) among the others. A connection that
 //! breaks a rule is closed; the reason is logged once for each address while it lasts.
 
 use std::collections::HashMap;
@@ -19,6 +19,7 @@ use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::timeout;
 
+use super::admission::{NotMet, Wire};
 use super::answers::{AnswerQueue, Answerer, write_answers};
 use super::body::{BodyError, parse_messages, parse_requests};
 use super::frame::{Frame, FrameError, FrameKind, FrameReader, Sender};
@@ -27,12 +28,11 @@ use super::hello::{
     Channel, GREETING_TIMEOUT, Hello, HelloAnswer, HelloRefusal, check_name, greeting_of, judge,
     parse_greeting,
 };
-use super::meeting::{NotMet, Wire};
-use super::places::Places;
-use super::request::{PeerAnswer, PeerRefusal, PeerRequest};
+use super::slots::Slots;
 use super::socket;
-use crate::identity::LocalNode;
-use crate::lasting::Lasting;
+use crate::identity::local::LocalNode;
+use crate::observability::log_once::LogOnce;
+use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
 
 /// A complaint about an address is told again when there was no reason for it for this long.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(60);
@@ -138,9 +138,9 @@ impl Closed {
 async fn accept(socket: TcpListener, local: LocalNode, service: Arc<dyn PeerService>) {
     let mut connections = JoinSet::new();
     let mut addresses = HashMap::new();
-    let mut places = Places::default();
+    let mut places = Slots::default();
     let mut complaints = Complaints::default();
-    let accepts = Lasting::default();
+    let accepts = LogOnce::default();
     let (greetings, mut greeted) = mpsc::unbounded_channel();
     loop {
         tokio::select! {

@@ -9,6 +9,7 @@
 //!   requests refused.
 //! * A request reported as not sent was not: no byte of it was handed to the socket.
 
+mod admission;
 mod answers;
 pub mod body;
 mod calls;
@@ -17,12 +18,10 @@ mod halves;
 mod hello;
 mod link;
 mod listener;
-mod meeting;
 mod outbox;
 mod peers;
-mod places;
-pub mod request;
 mod scan;
+mod slots;
 mod socket;
 
 pub use answers::Answerer;
@@ -30,7 +29,6 @@ pub use calls::{CallError, NotSent};
 pub use hello::{ConnectError, FORGOTTEN_DOMAIN, HelloRefusal};
 pub use listener::{Listener, PeerService};
 pub use peers::{AddressCallError, Peers};
-pub use request::{Identity, PeerAnswer, PeerRefusal, PeerRequest};
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -13,11 +13,11 @@ use placement::NodeId;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
+use super::admission::Wire;
 use super::body::{ITEMS_PER_FRAME_MAX, append_message, message_items, message_size};
 use super::frame::{FrameError, FrameKind, Sender, append_frame};
 use super::hello::{Channel, Greeted};
 use super::link::Link;
-use super::meeting::Wire;
 
 /// Batches, one per turn of the core, that may wait for one peer.
 const BATCHES_MAX: usize = 1024;

@@ -15,15 +15,15 @@ use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 use tokio::time::timeout_at;
 
+use super::admission::Wire;
 use super::body::{append_request, parse_answers};
 use super::calls::{CallError, Calls, NotSent, calls};
 use super::frame::{FrameError, FrameKind, Sender, append_frame};
 use super::hello::{Channel, ConnectError, Greeted, dial};
 use super::link::{Link, Troubles};
-use super::meeting::Wire;
 use super::outbox::{Outbox, outbox};
-use super::request::{PeerAnswer, PeerRequest};
-use crate::identity::LocalNode;
+use crate::identity::local::LocalNode;
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 
 /// Sends messages and requests to other nodes. Cheap to clone; connections close with the last.
 #[derive(Clone, Debug)]

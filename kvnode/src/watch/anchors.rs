@@ -9,7 +9,7 @@ use placement::PartitionId;
 
 use super::token::{ANCHORS_MAX, Position};
 use super::{Scope, Shared, State};
-use crate::router::RequestError;
+use crate::rpc::error::RequestError;
 
 /// What a node knows of the log of a partition that it follows. Empty below feature level 8.
 #[derive(Clone, Debug)]

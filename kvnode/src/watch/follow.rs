@@ -10,7 +10,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::token::History;
 use super::{PAUSE, Shared, State, teller_of};
-use crate::events::{EventCursor, EventsFound};
+use crate::rpc::events::{EventCursor, EventsFound};
 
 /// A node that has nothing to tell answers after this long.
 const WAIT: Duration = Duration::from_secs(1);

@@ -21,8 +21,9 @@ use thiserror::Error;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout_at};
 
-use crate::events::{EventCursor, Kept, PartitionNews};
-use crate::router::{RequestError, Router};
+use crate::router::Router;
+use crate::rpc::error::RequestError;
+use crate::rpc::events::{EventCursor, Kept, PartitionNews};
 use crate::view::View;
 use anchors::Anchored;
 use token::History;

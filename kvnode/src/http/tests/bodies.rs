@@ -7,7 +7,7 @@ use tokio::io::AsyncWriteExt;
 
 use super::fake::Fake;
 use super::raw::Raw;
-use super::{HttpLimits, TestServer};
+use super::{ClientLimits, TestServer};
 
 const MIB: usize = 1 << 20;
 
@@ -135,7 +135,8 @@ async fn a_client_that_asks_before_it_sends_is_told_to_go_on_or_not() {
 
 #[tokio::test]
 async fn a_body_that_comes_too_slowly_is_given_up() {
-    let limits = HttpLimits { body_pause_max: Duration::from_millis(100), ..HttpLimits::default() };
+    let limits =
+        ClientLimits { body_pause_max: Duration::from_millis(100), ..ClientLimits::default() };
     let server = TestServer::start(Fake::founded(), limits).await;
     for line in ["PUT /v1/kv/a", "POST /v1/watch"] {
         let mut connection = server.connect().await;
@@ -148,7 +149,8 @@ async fn a_body_that_comes_too_slowly_is_given_up() {
 
 #[tokio::test]
 async fn a_body_that_trickles_is_given_up_after_its_time() {
-    let limits = HttpLimits { body_timeout: Duration::from_millis(200), ..HttpLimits::default() };
+    let limits =
+        ClientLimits { body_timeout: Duration::from_millis(200), ..ClientLimits::default() };
     let server = TestServer::start(Fake::founded(), limits).await;
     let connection = server.connect().await;
     let Raw { stream, .. } = connection;
@@ -172,7 +174,7 @@ async fn a_body_that_trickles_is_given_up_after_its_time() {
 
 #[tokio::test]
 async fn bodies_share_their_memory_and_more_are_refused_as_overload() {
-    let limits = HttpLimits { bodies_bytes_max: 2 * MIB, ..HttpLimits::default() };
+    let limits = ClientLimits { bodies_bytes_max: 2 * MIB, ..ClientLimits::default() };
     let server = TestServer::start(Fake::founded(), limits).await;
     server.backend().held.send_replace(true);
     let value = vec![7; MIB];
@@ -203,10 +205,10 @@ async fn bodies_share_their_memory_and_more_are_refused_as_overload() {
 
 #[tokio::test]
 async fn large_values_share_the_memory_in_which_they_wait_for_their_clients() {
-    let limits = HttpLimits {
+    let limits = ClientLimits {
         value_bytes_max: 16 * MIB,
         answers_bytes_max: 16 * MIB,
-        ..HttpLimits::default()
+        ..ClientLimits::default()
     };
     let server = TestServer::start(Fake::founded(), limits).await;
     let mut writer = server.connect().await;
@@ -228,10 +230,10 @@ async fn large_values_share_the_memory_in_which_they_wait_for_their_clients() {
 
 #[tokio::test]
 async fn values_that_a_batch_reads_take_memory_until_their_client_has_them() {
-    let limits = HttpLimits {
+    let limits = ClientLimits {
         value_bytes_max: 8 * MIB,
         answers_bytes_max: 16 * MIB,
-        ..HttpLimits::default()
+        ..ClientLimits::default()
     };
     let server = TestServer::start(Fake::founded(), limits).await;
     let mut writer = server.connect().await;

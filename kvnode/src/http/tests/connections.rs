@@ -11,20 +11,20 @@ use tokio::net::TcpStream;
 
 use super::fake::Fake;
 use super::raw::wait_for;
-use super::{HttpLimits, TestServer};
-use crate::http::limits::HEADERS_MAX;
+use super::{ClientLimits, TestServer};
+use crate::frontend::limits::HEADERS_MAX;
 
 /// Type of the first frame that a server sends.
 const HTTP2_SETTINGS: u8 = 4;
 
 /// Limits short enough for a test to meet them.
-fn short() -> HttpLimits {
-    HttpLimits {
+fn short() -> ClientLimits {
+    ClientLimits {
         head_timeout: Duration::from_millis(200),
         idle_timeout: Duration::from_millis(400),
         body_pause_max: Duration::from_millis(400),
         drain_timeout: Duration::from_millis(300),
-        ..HttpLimits::default()
+        ..ClientLimits::default()
     }
 }
 
@@ -192,7 +192,7 @@ async fn a_client_that_does_not_take_its_answer_is_cut_off() {
 
 #[tokio::test]
 async fn silent_connections_give_way_to_those_that_ask() {
-    let limits = HttpLimits { connections_max: 4, ..HttpLimits::default() };
+    let limits = ClientLimits { connections_max: 4, ..ClientLimits::default() };
     let server = TestServer::start(Fake::founded(), limits).await;
     let mut busy = server.connect().await;
     assert_eq!(busy.ask("GET /livez", "", b"").await.status, 200);
@@ -208,7 +208,7 @@ async fn silent_connections_give_way_to_those_that_ask() {
 #[tokio::test]
 async fn idle_connections_give_way_when_there_are_too_many() {
     let limits =
-        HttpLimits { connections_max: 4, idle_timeout: Duration::from_secs(60), ..short() };
+        ClientLimits { connections_max: 4, idle_timeout: Duration::from_secs(60), ..short() };
     let server = TestServer::start(Fake::founded(), limits).await;
     let mut busy = server.connect().await;
     busy.send("GET /v1/ring?after_epoch=1&wait=2s HTTP/1.1\r\nHost: t\r\n\r\n").await;
@@ -232,7 +232,7 @@ async fn idle_connections_give_way_when_there_are_too_many() {
 
 #[tokio::test]
 async fn connections_over_the_limit_are_told_so() {
-    let limits = HttpLimits { connections_max: 2, ..HttpLimits::default() };
+    let limits = ClientLimits { connections_max: 2, ..ClientLimits::default() };
     let server = TestServer::start(Fake::founded(), limits).await;
     let mut first = server.connect().await;
     assert_eq!(first.ask("GET /livez", "", b"").await.status, 200);
@@ -256,7 +256,7 @@ async fn connections_over_the_limit_are_told_so() {
 
 #[tokio::test]
 async fn stopping_lets_requests_end_and_takes_no_more() {
-    let server = TestServer::start(Fake::founded(), HttpLimits::default()).await;
+    let server = TestServer::start(Fake::founded(), ClientLimits::default()).await;
     server.backend().held.send_replace(true);
     let mut idle = server.connect().await;
     assert_eq!(idle.ask("GET /readyz", "", b"").await.status, 200);
@@ -339,7 +339,7 @@ async fn both_protocols_share_a_port() {
 
 #[tokio::test]
 async fn a_long_poll_ends_with_news_or_with_its_time() {
-    let server = TestServer::start(Fake::uninitialised(), HttpLimits::default()).await;
+    let server = TestServer::start(Fake::uninitialised(), ClientLimits::default()).await;
     let mut connection = server.connect().await;
     let answer = connection.ask("GET /v1/ring?after_epoch=0&wait=20ms", "", b"").await;
     assert_eq!((answer.status, answer.header("kv-ring-epoch")), (304, Some("0")));
@@ -355,7 +355,7 @@ async fn a_long_poll_ends_with_news_or_with_its_time() {
 
 #[tokio::test]
 async fn long_polls_have_a_limit() {
-    let limits = HttpLimits { waiters_max: 1, ..HttpLimits::default() };
+    let limits = ClientLimits { waiters_max: 1, ..ClientLimits::default() };
     let server = TestServer::start(Fake::founded(), limits).await;
     let mut first = server.connect().await;
     first.send("GET /v1/ring?after_epoch=1&wait=30s HTTP/1.1\r\nHost: t\r\n\r\n").await;

@@ -11,6 +11,7 @@ use kvapi::admin::{NodeInfo, NodeStage};
 use kvapi::scan::ScanOrder;
 use kvcore::cluster::{self, ClusterCommand, ClusterOutcome, ClusterState};
 use kvcore::cluster::{Founder, Founding, found};
+use kvcore::decisions::bootstrap::{Founded, FoundingStart};
 use kvcore::decisions::bootstrap::{FoundingOptions, InitError};
 use kvcore::partition::{Command, PartitionState, Record, RecordMap, Restored, WriteOutcome};
 use kvcore::report::{NodeReport, Part, RaftReport, ReplicaReport};
@@ -20,14 +21,14 @@ use placement::{
 };
 use tokio::sync::{mpsc, watch};
 
-use crate::compaction::{CompactionCall, CompactionReport};
-use crate::contents::{Contents, ContentsWanted};
-use crate::founding::{Founded, FoundingStart};
-use crate::hot_keys::{HotKeys, HottestKeys};
-use crate::listing::KeyRange;
-use crate::router::{Consistency, KeyPage, Located, RequestError, RequestOptions, Served};
-use crate::service::{Service, TransferError};
-use crate::traffic::Lately;
+use crate::observability::hot_keys::{HotKeys, HottestKeys};
+use crate::observability::traffic::Lately;
+use crate::router::contents::{Contents, ContentsWanted};
+use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
+use crate::rpc::compaction::{CompactionCall, CompactionReport};
+use crate::rpc::error::RequestError;
+use crate::rpc::listing::KeyRange;
+use crate::service::{AdminService, KeyService, TransferError};
 use crate::view::{View, ViewHandle};
 use crate::watch::{Interest, Position, WatchError, Watching};
 
@@ -146,28 +147,13 @@ impl Fake {
     }
 }
 
-impl Service for Fake {
+impl KeyService for Fake {
     fn node_name(&self) -> &NodeName {
         &self.name
     }
 
     fn views(&self) -> &ViewHandle {
         &self.views
-    }
-
-    fn view_age(&self) -> Duration {
-        Duration::from_millis(20)
-    }
-
-    fn ready(&self) -> Result<(), Vec<String>> {
-        if self.view().is_none() {
-            return Err(vec!["the cluster is not initialised".to_owned()]);
-        }
-        let reasons = ["partition 3 has no known leader", "partition 4 has no known leader"];
-        match self.record(b"not ready") {
-            None => Ok(()),
-            Some(_) => Err(reasons.map(str::to_owned).to_vec()),
-        }
     }
 
     fn locate(&self, key: &[u8]) -> Option<Located> {
@@ -256,6 +242,23 @@ impl Service for Fake {
 
     fn newest_view(&self) -> BoxFuture<'_, Option<Arc<View>>> {
         Box::pin(async move { self.view() })
+    }
+}
+
+impl AdminService for Fake {
+    fn view_age(&self) -> Duration {
+        Duration::from_millis(20)
+    }
+
+    fn ready(&self) -> Result<(), Vec<String>> {
+        if self.view().is_none() {
+            return Err(vec!["the cluster is not initialised".to_owned()]);
+        }
+        let reasons = ["partition 3 has no known leader", "partition 4 has no known leader"];
+        match self.record(b"not ready") {
+            None => Ok(()),
+            Some(_) => Err(reasons.map(str::to_owned).to_vec()),
+        }
     }
 
     fn reports(&self, others: bool, _: Instant) -> BoxFuture<'_, BTreeMap<NodeId, NodeReport>> {

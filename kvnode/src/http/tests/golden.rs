@@ -9,7 +9,7 @@ use std::path::Path;
 
 use super::fake::Fake;
 use super::raw::{Raw, RawAnswer};
-use super::{HttpLimits, TestServer};
+use super::{ClientLimits, TestServer};
 
 /// A body that is longer stands in the file as a word.
 const BODY_SHOWN_MAX: usize = 1000;
@@ -28,7 +28,7 @@ async fn conversations_go_as_written() {
         } else {
             Fake::founded()
         };
-        let server = TestServer::start(fake, HttpLimits::default()).await;
+        let server = TestServer::start(fake, ClientLimits::default()).await;
         let got = converse(&server, &text).await;
         if std::env::var_os("REWRITE").is_some() {
             std::fs::write(&path, &got).unwrap();

@@ -87,7 +87,7 @@ async fn the_longest_key_fits_fully_escaped_and_one_byte_more_is_refused() {
 
 #[tokio::test]
 async fn before_the_founding_a_request_for_a_key_is_told_what_to_do() {
-    let limits = super::HttpLimits::default();
+    let limits = super::ClientLimits::default();
     let server = TestServer::start(Fake::uninitialised(), limits).await;
     let mut connection = server.connect().await;
     for (line, body) in

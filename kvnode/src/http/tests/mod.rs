@@ -23,8 +23,11 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::{App, Face, HttpLimits, HttpSecurity, serve};
-use crate::metrics::Metrics;
+use super::{App, AuditLog, HttpSecurity, HttpServer, serve};
+use crate::frontend::limits::ClientLimits;
+use crate::frontend::state::Frontend;
+use crate::observability::metrics::Metrics;
+use crate::tls::Credentials;
 use fake::Fake;
 use raw::Raw;
 
@@ -38,27 +41,32 @@ struct TestServer {
 }
 
 impl TestServer {
-    async fn start(fake: Fake, limits: HttpLimits) -> Self {
-        Self::start_with(fake, limits, HttpSecurity::default()).await
+    async fn start(fake: Fake, limits: ClientLimits) -> Self {
+        Self::start_with(fake, limits, None, None).await
     }
 
-    async fn start_with(fake: Fake, limits: HttpLimits, security: HttpSecurity) -> Self {
+    async fn start_with(
+        fake: Fake,
+        limits: ClientLimits,
+        credentials: Option<Credentials>,
+        audit: Option<AuditLog>,
+    ) -> Self {
         // The name that these tests give it.
-        let security = HttpSecurity { host_names: vec!["t".to_owned()], ..security };
+        let security = HttpSecurity { host_names: vec!["t".to_owned()], audit };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopping) = watch::channel(false);
         let metrics = Arc::new(Metrics::new());
         let fake = Arc::new(fake);
-        let service = Arc::clone(&fake);
-        let app = App::new(service, limits, metrics, stopping.clone());
+        let frontend = Frontend::new(fake.clone(), limits, metrics, stopping.clone());
+        let app = App::new(Arc::new(frontend.with_credentials(credentials)), fake.clone());
         let app = Arc::new(app.with_security(security));
-        let task = tokio::spawn(serve(listener, Face::new(Arc::clone(&app)), stopping));
+        let task = tokio::spawn(serve(listener, HttpServer::new(Arc::clone(&app)), stopping));
         Self { app, fake, address, stop, task }
     }
 
     async fn founded() -> Self {
-        Self::start(Fake::founded(), HttpLimits::default()).await
+        Self::start(Fake::founded(), ClientLimits::default()).await
     }
 
     async fn connect(&self) -> Raw {

@@ -7,7 +7,7 @@ use super::TestServer;
 use super::fake::Fake;
 use super::plans::Operator;
 use super::raw::RawAnswer;
-use crate::http::HttpLimits;
+use crate::frontend::limits::ClientLimits;
 
 async fn get(server: &TestServer, path: &str) -> (RawAnswer, String) {
     let answer = server.connect().await.ask(&format!("GET {path}"), "", b"").await;
@@ -47,7 +47,7 @@ async fn the_page_says_what_the_calls_say() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn whatever_is_refused_is_told_as_a_page() {
-    let server = TestServer::start(Fake::uninitialised(), HttpLimits::default()).await;
+    let server = TestServer::start(Fake::uninitialised(), ClientLimits::default()).await;
     for (path, status, text) in [
         ("/ui/", 503, "<code>kvctl init</code>"),
         ("/ui/live", 503, "<code>kvctl init</code>"),

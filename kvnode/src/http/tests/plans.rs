@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use super::TestServer;
 use super::fake::{Fake, name, reports};
 use super::raw::RawAnswer;
-use crate::http::HttpLimits;
-use crate::service::Service;
+use crate::frontend::limits::ClientLimits;
+use crate::service::{AdminService, KeyService};
 
 /// A cluster of n1, n2 and n3 in three zones, with n4 as a spare in n1's zone.
 pub(super) struct Operator {
@@ -674,7 +674,7 @@ async fn partitions_are_told_by_leader_by_replica_and_for_the_whole_cluster() {
 
 #[tokio::test]
 async fn without_a_cluster_every_call_names_the_command_that_founds_one() {
-    let server = TestServer::start(Fake::uninitialised(), HttpLimits::default()).await;
+    let server = TestServer::start(Fake::uninitialised(), ClientLimits::default()).await;
     let operator = Operator { server };
     let calls = [
         ("GET /v1/admin/plan", None),

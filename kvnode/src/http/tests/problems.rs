@@ -8,12 +8,10 @@ use placement::{Epoch, NodeId, PartitionId};
 
 use super::TestServer;
 use super::fake::{first_view, name};
-use crate::http::body::BodyError;
-use crate::http::problem::{
-    Refusal, of_body, of_condition, of_init, of_key, of_request, of_transfer,
-};
-use crate::router;
-use crate::router::RequestError;
+use crate::frontend::reading::BodyError;
+use crate::frontend::rejection::{Refusal, of_body, of_request};
+use crate::http::server::problem::{of_condition, of_init, of_key, of_transfer};
+use crate::rpc::error::RequestError;
 use crate::service::TransferError;
 
 fn check(refusal: &Refusal, status: u16, code: &str) {
@@ -59,8 +57,8 @@ fn data_requests_fail_with_the_outcome_that_the_router_states() {
     let view = first_view();
     for (error, status, code) in table {
         let want = match error.outcome() {
-            router::Outcome::NotApplied => Outcome::NotApplied,
-            router::Outcome::Unknown => Outcome::Unknown,
+            crate::rpc::error::Outcome::NotApplied => Outcome::NotApplied,
+            crate::rpc::error::Outcome::Unknown => Outcome::Unknown,
         };
         for view in [None, Some(&view)] {
             let refusal = of_request(error.clone(), view);
@@ -142,7 +140,7 @@ fn malformed_requests_are_told_apart() {
 #[test]
 fn every_problem_code_makes_an_answer() {
     for code in ProblemCode::ALL {
-        let refusal = crate::http::problem::refuse(*code, "what happened");
+        let refusal = crate::frontend::rejection::refuse(*code, "what happened");
         let answer = refusal.to_response(1);
         assert_eq!(answer.status(), code.facts().status);
         let document: serde_json::Value = serde_json::from_slice(answer.body()).unwrap();

@@ -21,8 +21,10 @@ use tokio_rustls::TlsConnector;
 
 use super::TestServer;
 use super::fake::{Fake, first_view};
-use crate::http::{AuditLog, Caller, HttpLimits, HttpSecurity, Need};
-use crate::security::tests::Authority;
+use crate::frontend::auth::{Caller, Need};
+use crate::frontend::limits::ClientLimits;
+use crate::http::AuditLog;
+use crate::tls::tests::Authority;
 
 /// A server with credentials, and a token of each kind.
 struct Secured {
@@ -60,8 +62,8 @@ impl Secured {
         fake.publish_state(Arc::new(state));
         let credentials = Some(authority.node("n1"));
         let audit = AuditLog::open(authority.directory.path().join("audit")).ok();
-        let security = HttpSecurity { credentials, audit, ..HttpSecurity::default() };
-        let server = TestServer::start_with(fake, HttpLimits::default(), security).await;
+        let server =
+            TestServer::start_with(fake, ClientLimits::default(), credentials, audit).await;
         Self { server, authority, tokens }
     }
 

@@ -6,7 +6,7 @@ use kvcore::Level;
 
 use super::TestServer;
 use super::fake::first_view;
-use crate::service::Service;
+use crate::service::KeyService;
 
 const FINISH: &str = "POST /v1/admin/upgrade/finish";
 const JSON: &str = "Content-Type: application/json\r\n";

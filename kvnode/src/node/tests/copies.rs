@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
-use super::*;
 use kvcore::cluster::CopyLimits;
+
+use super::*;
 
 const KEYS: usize = 24;
 

@@ -8,7 +8,7 @@ use kvcore::partition::{Action, Command, Condition, Lifetime, Write};
 use tempfile::TempDir;
 
 use super::{Node, PATIENCE, address, config, options, read, ready, wait_for, within, write};
-use crate::clock;
+use crate::runtime::clock;
 use crate::watch::{Interest, Notice, Position, Watching};
 
 async fn alone(dir: &TempDir) -> Node {

@@ -13,11 +13,11 @@ use proptest::prelude::*;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::support::{CLUSTER, registration, state};
+use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
 use crate::transport::body::{
     BodyError, append_answer, append_message, append_request, message_size, parse_answers,
     parse_messages, parse_requests,
 };
-use crate::transport::{PeerAnswer, PeerRefusal, PeerRequest};
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -212,7 +212,7 @@ fn the_bytes_of_anchors_do_not_change() {
     use kvcore::outline::{AppliedLog, Tenure};
     use kvcore::{LogIndex, LogPosition, Term, Version};
 
-    use crate::events::{EventsFound, Kept};
+    use crate::rpc::events::{EventsFound, Kept};
     let bytes_of = |answer: PeerAnswer| {
         let mut body = Vec::new();
         append_answer(&mut body, 1, &answer);
@@ -245,7 +245,7 @@ fn the_bytes_of_anchors_do_not_change() {
 
 #[test]
 fn the_bytes_of_compaction_calls_do_not_change() {
-    use crate::compaction::{CompactionBytes, CompactionCall, CompactionReport};
+    use crate::rpc::compaction::{CompactionBytes, CompactionCall, CompactionReport};
     /// Id, length and format.
     const HEAD_BYTES: usize = 13;
     let mut body = Vec::new();

@@ -10,14 +10,11 @@ use tokio::net::{TcpListener, TcpStream};
 use super::support::{
     CLUSTER, Manner, REVERSED, Recorder, member, registration, socket, soon, state, wait_for,
 };
-use crate::identity::LocalNode;
-use crate::transport::frame::Sender;
-use crate::transport::frame::{FrameKind, append_frame};
+use crate::identity::local::LocalNode;
+use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::transport::frame::{FrameKind, Sender, append_frame};
 use crate::transport::hello::{Channel, Hello, greeting};
-use crate::transport::{
-    AddressCallError, CallError, ConnectError, Listener, NotSent, PeerAnswer, PeerRefusal,
-    PeerRequest, Peers,
-};
+use crate::transport::{AddressCallError, CallError, ConnectError, Listener, NotSent, Peers};
 use crate::view::ViewHandle;
 
 /// Node 1, which dials, and node 2, which listens.

@@ -7,7 +7,7 @@ use kvcore::{GroupId, Revision};
 use raft::eraftpb::{Entry, Message};
 
 use super::support::soon;
-use crate::transport::PeerRequest;
+use crate::rpc::messages::PeerRequest;
 use crate::transport::calls::{CallError, NotSent, calls};
 use crate::transport::outbox::outbox;
 

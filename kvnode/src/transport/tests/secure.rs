@@ -11,12 +11,13 @@ use tokio::net::TcpStream;
 use super::support::{
     CLUSTER, Manner, Recorder, member, registration, socket, soon, state, wait_for,
 };
-use crate::identity::LocalNode;
-use crate::security::Credentials;
-use crate::security::tests::Authority;
+use crate::identity::local::LocalNode;
+use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::tls::Credentials;
+use crate::tls::tests::Authority;
 use crate::transport::frame::FrameKind;
 use crate::transport::hello::{Channel, Hello, greeting};
-use crate::transport::{Listener, PeerAnswer, PeerRefusal, PeerRequest, Peers};
+use crate::transport::{Listener, Peers};
 
 /// Node 2, which listens and has credentials.
 struct Secured {

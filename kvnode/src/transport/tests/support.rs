@@ -11,10 +11,9 @@ use placement::{
 };
 use tokio::net::TcpListener;
 
-use crate::identity::LocalNode;
-use crate::transport::{
-    Answerer, Identity, Listener, PeerAnswer, PeerRefusal, PeerRequest, PeerService,
-};
+use crate::identity::local::LocalNode;
+use crate::rpc::messages::{Identity, PeerAnswer, PeerRefusal, PeerRequest};
+use crate::transport::{Answerer, Listener, PeerService};
 use crate::view::ViewHandle;
 
 pub const CLUSTER: ClusterId = ClusterId(0xc1);

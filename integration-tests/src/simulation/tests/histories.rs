@@ -1,0 +1,134 @@
+//! Clones, old disks and recoveries anywhere: by seed, and as scripted scenarios.
+
+use kvcore::identity::Fence;
+use kvcore::{Faults, GroupId};
+
+use super::seeds::{number, run_all};
+use crate::simulation::copied_disks::{self, Operator, run, setup};
+use crate::simulation::profile::SECONDS;
+use crate::simulation::{Setup, Violation};
+
+const SEEDS: u64 = 300;
+const AWAY: u64 = 1000 * SECONDS;
+
+#[test]
+fn no_history_destroys_or_mixes_with_another() {
+    let (first, count) = (number("RINGKV_SIM_FIRST", 0), number("RINGKV_SIM_SEEDS", SEEDS));
+    let (counters, failures) = run_all(first..first + count, setup, run);
+    println!("{count} seeds met:\n{counters}");
+    for failure in &failures {
+        println!("{failure}");
+    }
+    assert!(failures.is_empty(), "{} of {count} seeds failed:\n{}", failures.len(), failures[0]);
+    for (what, met) in [
+        ("rejected copies", counters.copies_rejected),
+        ("admitted successors", counters.successors_admitted),
+        ("replicas set aside", counters.replicas_set_aside),
+        ("nodes left out", counters.nodes_left_out),
+        ("rivals", counters.rivals_stopped),
+        ("partitions restarted empty", counters.partitions_restarted),
+    ] {
+        assert!(met > 0 || count < SEEDS, "the seeds met no {what}");
+    }
+}
+
+/// n2 is restored from a later snapshot than the others, and starts last.
+fn restore_seconds_apart(faults: Faults) -> Result<Operator, Violation> {
+    let mut operator = Operator::new(Setup { faults, ..copied_disks::setup(1) });
+    operator.work(5 * SECONDS)?;
+    [0, 1, 3].into_iter().for_each(|it| operator.take_snapshot(it));
+    // Group 0 moves on too.
+    operator.switch_off(3, AWAY);
+    operator.work(8 * SECONDS)?;
+    operator.take_snapshot(2);
+    (0..4).for_each(|it| operator.restore(it));
+    [0, 1, 3].into_iter().try_for_each(|it| operator.switch_on(it))?;
+    operator.work(SECONDS * 3 / 2)?;
+    operator.switch_on(2)?;
+    operator.work(20 * SECONDS)?;
+    Ok(operator)
+}
+
+#[test]
+fn a_replica_from_a_later_snapshot_is_set_aside_until_it_is_replaced() -> Result<(), Violation> {
+    let mut operator = restore_seconds_apart(Faults::NONE)?;
+    let groups: Vec<GroupId> = operator.world.founding.groups().collect();
+    let summary = |operator: &Operator, node, group| {
+        operator.world.summary(node, group).expect("it has a replica")
+    };
+    for &group in &groups {
+        let aside = (0..3).filter(|node| summary(&operator, *node, group).is_set_aside);
+        assert_eq!(aside.collect::<Vec<_>>(), [2], "group {group}");
+    }
+    assert_eq!(operator.world.view_of(2), operator.world.view_of(0), "one view");
+    operator.decide(2)?;
+    operator.work(5 * SECONDS)?;
+    operator.world.run_for(SECONDS)?;
+    for group in groups {
+        assert_eq!(summary(&operator, 2, group).applied, summary(&operator, 0, group).applied);
+    }
+    Ok(())
+}
+
+#[test]
+fn without_the_comparison_of_logs_histories_mix() {
+    let violation = restore_seconds_apart(Faults { logs_not_compared: true, ..Faults::NONE }).err();
+    assert_eq!(violation.map(|it| it.invariant), Some("I2"));
+}
+
+/// n2 was replaced by n3. The old n2 is recovered alone, and then n3 starts.
+fn recover_a_replaced_node(faults: Faults) -> Result<Operator, Violation> {
+    let mut operator = Operator::new(Setup { faults, ..copied_disks::setup(1) });
+    operator.work(5 * SECONDS)?;
+    operator.replace(2)?;
+    operator.work(5 * SECONDS)?;
+    [0, 1, 3].into_iter().for_each(|it| operator.switch_off(it, AWAY));
+    operator.switch_on(2)?;
+    operator.recover_at(2)?;
+    operator.switch_on(3)?;
+    operator.work(20 * SECONDS)?;
+    Ok(operator)
+}
+
+#[test]
+fn replicas_that_a_recovery_leapt_over_are_kept_and_can_be_chosen() -> Result<(), Violation> {
+    let mut operator = recover_a_replaced_node(Faults::NONE)?;
+    let fence =
+        |operator: &Operator, node: usize| operator.world.nodes[node].disk.notes.fence.clone();
+    assert!(
+        matches!(fence(&operator, 3), Some(Fence::LeftOut { partitions, .. }) if partitions.len() == 4)
+    );
+    operator.decide(3)?;
+    operator.work(10 * SECONDS)?;
+    assert!(matches!(fence(&operator, 2), Some(Fence::Rival { overruled_ms: 1.., .. })));
+    operator.recover_at(3)?;
+    assert!(operator.world.founding.groups().all(|group| operator.leader(group) == Some(3)));
+    Ok(())
+}
+
+#[test]
+fn a_node_that_believes_any_recovery_loses_data() {
+    let violation =
+        recover_a_replaced_node(Faults { recoveries_believed: true, ..Faults::NONE }).err();
+    assert_eq!(violation.map(|it| it.invariant), Some("I14"));
+}
+
+#[test]
+fn a_recovery_on_a_copy_is_ignored_when_another_node_passes_it_on() -> Result<(), Violation> {
+    let mut operator = Operator::new(copied_disks::setup(1));
+    operator.work(5 * SECONDS)?;
+    let copy = operator.clone_disk(0).expect("there is a machine");
+    operator.isolate(&[copy], AWAY);
+    operator.switch_on(copy)?;
+    operator.recover_at(copy)?;
+    let recovered = operator.world.view_of(copy).expect("it runs");
+    assert_eq!(recovered.refoundings().len(), 1);
+    for node in 0..3 {
+        operator.world.tell(node, kvcore::Event::AdoptView(recovered.clone()));
+    }
+    operator.work(SECONDS)?;
+    assert!(
+        (0..3).all(|node| operator.world.view_of(node).is_some_and(|it| it.recoveries.is_empty()))
+    );
+    Ok(())
+}

@@ -1,0 +1,233 @@
+//! Carries out a bootstrap that [`kvcore::decisions::bootstrap`] decides.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvcore::cluster::{ClusterState, FOUNDING_REVISION};
+use kvcore::decisions::bootstrap::{
+    self, Candidate, Founded, FoundingOptions, FoundingStart, InitError, Membership,
+};
+use kvcore::{ClusterId, Event, Level, Revision};
+use placement::Epoch;
+use storage::{AcceptError, Database, store_failed};
+use tokio::time::timeout;
+
+use super::seeds::Seeds;
+use crate::core_handle::CoreHandle;
+use crate::identity::local::LocalNode;
+use crate::rpc::messages::{Identity, PeerAnswer, PeerRefusal, PeerRequest};
+use crate::runtime::clock;
+use crate::transport::Peers;
+
+/// Time for a founder to say who it is.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time for a founder to accept a cluster, durably, and to create its replicas.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for the core to put an accepted view in force.
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Founds a cluster of the nodes at these peer addresses.
+pub(crate) async fn init(
+    local: &LocalNode,
+    peers: &Peers,
+    seeds: &Seeds,
+    founders: Vec<String>,
+    options: FoundingOptions,
+) -> Result<Founded, InitError> {
+    if let (Some(_), Some(view)) = (local.cluster(), local.view().load()) {
+        bootstrap::check_addresses(&view.state, &founders)?;
+    }
+    let mut candidates = Vec::new();
+    for address in founders {
+        candidates.push(candidate_at(peers, address).await?);
+    }
+    let accepted = candidates.iter().filter(|it| it.member.is_some()).count();
+    let (state, start) = match bootstrap::resume(&mut candidates)? {
+        Some(state) if accepted == candidates.len() => (state, FoundingStart::Complete),
+        Some(state) => (state, FoundingStart::Resumed),
+        None => {
+            // Zero stands for "no cluster" in frames.
+            let cluster = ClusterId(rand::random::<u128>().max(1));
+            let seed = seeds.find_cluster().await;
+            let state =
+                bootstrap::first_state(&candidates, &options, seed, (cluster, clock::wall_ms()))?;
+            (state, FoundingStart::Fresh)
+        }
+    };
+    let missing = candidates.iter().filter(|it| it.member.is_none());
+    for (so_far, candidate) in (accepted..).zip(missing) {
+        accept_at(peers, candidate, &state, (so_far, candidates.len())).await?;
+    }
+    Ok(Founded::of(&state, candidates, start))
+}
+
+async fn candidate_at(peers: &Peers, address: String) -> Result<Candidate, InitError> {
+    let Identity { registration, cluster } = identify(peers, &address).await?;
+    let level = supported_level(peers, &address).await?;
+    let mut member = None;
+    if let Some(cluster) = cluster {
+        let epoch = epoch_at(peers, &address).await?;
+        member =
+            Some(Membership { cluster, epoch, first_state: founding_at(peers, &address).await? });
+    }
+    Ok(Candidate { address, registration, level, member })
+}
+
+async fn identify(peers: &Peers, address: &str) -> Result<Identity, InitError> {
+    let deadline = Instant::now() + IDENTIFY_TIMEOUT;
+    let reason = match peers.call_address(address, PeerRequest::Identify, deadline).await {
+        Ok((_, PeerAnswer::Identity(identity))) => return Ok(*identity),
+        Ok((_, PeerAnswer::Refused(refusal))) => refusal.to_string(),
+        Ok(_) => "unexpected response".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(InitError::Unreachable { address: address.to_owned(), reason })
+}
+
+/// The newest feature level that a founder and this node support.
+async fn supported_level(peers: &Peers, address: &str) -> Result<Level, InitError> {
+    let deadline = Instant::now() + IDENTIFY_TIMEOUT;
+    match peers.call_address(address, PeerRequest::SupportedLevel, deadline).await {
+        Ok((_, answer)) => Ok(answer.supported_level()),
+        Err(error) => {
+            Err(InitError::Unreachable { address: address.to_owned(), reason: error.to_string() })
+        }
+    }
+}
+
+/// The founding that the node at an address accepted.
+async fn founding_at(peers: &Peers, address: &str) -> Result<Option<ClusterState>, InitError> {
+    let deadline = Instant::now() + IDENTIFY_TIMEOUT;
+    let answer = peers.call_address(address, PeerRequest::FetchFounding, deadline).await;
+    let reason = match answer {
+        Ok((_, PeerAnswer::Founding(founding))) => return Ok(founding.map(|state| *state)),
+        Ok((_, PeerAnswer::Refused(refusal))) => refusal.to_string(),
+        Ok(_) => "the node has accepted a cluster but did not report which".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(InitError::Unreachable { address: address.to_owned(), reason })
+}
+
+/// The epoch in force at an address.
+async fn epoch_at(peers: &Peers, address: &str) -> Result<Epoch, InitError> {
+    let deadline = Instant::now() + IDENTIFY_TIMEOUT;
+    let request = PeerRequest::FetchView { newer_than: Revision(0) };
+    let reason = match peers.call_address(address, request, deadline).await {
+        Ok((_, PeerAnswer::View { newer, confirmed: _ })) => {
+            return Ok(newer.map_or(Epoch::ZERO, |state| state.epoch()));
+        }
+        // It accepted a cluster and has not come to use it.
+        Ok((_, PeerAnswer::Refused(PeerRefusal::NotInitialised))) => return Ok(Epoch::ZERO),
+        Ok((_, PeerAnswer::Refused(refusal))) => refusal.to_string(),
+        Ok(_) => "unexpected response".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(InitError::Unreachable { address: address.to_owned(), reason })
+}
+
+/// Has one founder accept the state; `progress` is how many of how many have.
+async fn accept_at(
+    peers: &Peers,
+    candidate: &Candidate,
+    state: &ClusterState,
+    progress: (usize, usize),
+) -> Result<(), InitError> {
+    let address = candidate.address.clone();
+    let cluster = state.cluster;
+    let deadline = Instant::now() + ACCEPT_TIMEOUT;
+    let request = PeerRequest::AcceptFounding(Box::new(state.clone()));
+    let reason = match peers.call_address(&address, request, deadline).await {
+        Ok((_, PeerAnswer::FoundingAccepted)) => return Ok(()),
+        Ok((_, PeerAnswer::Refused(PeerRefusal::OtherCluster { cluster: theirs }))) => {
+            return Err(InitError::OtherCluster { address, theirs, ours: cluster });
+        }
+        Ok((_, PeerAnswer::Refused(refusal))) => {
+            return Err(InitError::Refused { address, cluster, reason: refusal.to_string() });
+        }
+        Ok(_) => "unexpected response".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    let (accepted, founders) = progress;
+    Err(InitError::Interrupted { cluster, accepted, founders, address, reason })
+}
+
+/// Lets this node accept a cluster, once for ever.
+#[derive(Clone, Debug)]
+pub(crate) struct Acceptor {
+    local: LocalNode,
+    database: Database,
+    core: CoreHandle,
+    seeds: Seeds,
+}
+
+impl Acceptor {
+    pub fn new(local: LocalNode, database: Database, core: CoreHandle, seeds: Seeds) -> Self {
+        Self { local, database, core, seeds }
+    }
+
+    /// Accepts a founding that names this node; durable on return.
+    pub async fn accept_founding(&self, state: ClusterState) -> Result<(), PeerRefusal> {
+        if let Some(cluster) = self.local.cluster()
+            && cluster != state.cluster
+        {
+            return Err(PeerRefusal::OtherCluster { cluster });
+        }
+        // The seeds are asked again only if one belonged to another cluster the last time.
+        let seed = match self.seeds.last_found() {
+            Some(seed) if seed.cluster != state.cluster => self.seeds.find_cluster().await,
+            Some(_) | None => None,
+        };
+        bootstrap::check_offer(self.local.id(), &state, seed.as_ref())
+            .map_err(|reason| PeerRefusal::BadFounding { reason })?;
+        self.accept(state).await
+    }
+
+    /// The founding that this node accepted, as an answer.
+    pub async fn founding(&self) -> PeerAnswer {
+        let database = self.database.clone();
+        match tokio::task::spawn_blocking(move || database.accepted_view()).await {
+            Ok(Ok(accepted)) => {
+                let founding = accepted.filter(|view| view.revision == FOUNDING_REVISION);
+                PeerAnswer::Founding(founding.map(|view| Box::new((*view).clone())))
+            }
+            Ok(Err(error)) => {
+                PeerAnswer::Refused(PeerRefusal::Storage { reason: error.to_string() })
+            }
+            Err(interrupted) => {
+                PeerAnswer::Refused(PeerRefusal::Storage { reason: interrupted.to_string() })
+            }
+        }
+    }
+
+    /// Accepts the cluster that let this node in; durable on return.
+    pub async fn accept(&self, state: ClusterState) -> Result<(), PeerRefusal> {
+        state.check().map_err(|error| PeerRefusal::BadFounding { reason: error.to_string() })?;
+        let state = Arc::new(state);
+        let (database, accepted) = (self.database.clone(), Arc::clone(&state));
+        let accept = move || database.accept_cluster(accepted.cluster, &accepted);
+        match tokio::task::spawn_blocking(accept).await {
+            Ok(Ok(_identity)) => {}
+            Ok(Err(AcceptError::OtherCluster { ours, offered: _ })) => {
+                return Err(PeerRefusal::OtherCluster { cluster: ours });
+            }
+            Ok(Err(error @ AcceptError::ForeignView { .. })) => {
+                return Err(PeerRefusal::BadFounding { reason: error.to_string() });
+            }
+            Ok(Err(AcceptError::Storage(error))) => store_failed(&error),
+            Err(interrupted) => {
+                return Err(PeerRefusal::Storage { reason: interrupted.to_string() });
+            }
+        }
+        // In this order: a founder is born from the view that it accepted, and messages of others,
+        // which pass once this node belongs to the cluster, may bring a later one.
+        let cluster = state.cluster;
+        self.core.deliver(Event::AdoptView(state)).await;
+        self.local.belongs_to(cluster);
+        // Accepted it is; that the view is in force soon is for the convenience of whoever asked.
+        let in_force = self.local.view().wait_until(|_any| true);
+        if timeout(ADOPT_TIMEOUT, in_force).await.is_err() {
+            tracing::debug!("the core has not taken the accepted view yet");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,432 @@
+//! What operators order: changes staged and applied, plans paused, cancelled and taken back, nodes given up.
+//!
+//! A plan is computed here, from this node's view. Whether it is carried out is group 0's to say, which holds
+//! the order against the state and the rules as they are when it gets there.
+
+mod error;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvapi::plans::{ChangeRequest, PlanAction};
+use kvcore::Level;
+use kvcore::cluster::{
+    ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, Health, PlanProposal,
+    SettingsChange, returned, rollback_order,
+};
+use kvcore::decisions::maintenance::{self, StillNeeded};
+use kvcore::report::{Part, Reports};
+use migration::PlanId;
+use placement::{Change, Epoch, NodeId, NodeName, NodeSpec, RingPlan, Weight};
+use tokio::time::{sleep, timeout, timeout_at};
+
+use crate::rpc::error::RequestError;
+use crate::runtime::clock;
+use crate::service::AdminService;
+use crate::status::draft::{Draft, DraftRefusal, Prepared, prepare};
+use crate::view::View;
+
+pub use error::CommandError;
+
+/// Time for this node's view to show what group 0 has applied.
+const VISIBLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often it is looked whether leaderships have left a node.
+const LEAVE_POLL: Duration = Duration::from_millis(200);
+/// Time for other nodes to tell what they hold.
+pub const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for a node that has just started again to be within reach of all others.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often it is looked whether it is.
+const RETURN_POLL: Duration = Duration::from_millis(200);
+
+/// The newest view there is.
+///
+/// # Errors
+/// [`RequestError::NotInitialised`] before there is a cluster.
+pub async fn newest_view(service: &dyn AdminService) -> Result<Arc<View>, RequestError> {
+    service.newest_view().await.ok_or(RequestError::NotInitialised)
+}
+
+/// What is staged, and what it leads to.
+///
+/// # Errors
+/// [`CommandError`]; that a draft makes no plan is none.
+pub async fn draft(service: &dyn AdminService) -> Result<Draft, CommandError> {
+    let view = newest_view(service).await?;
+    let reports = match view.state.draft.is_empty() {
+        true => Reports::default(),
+        false => service.reports(true, Instant::now() + REPORT_TIMEOUT).await,
+    };
+    draft_in(view, reports).await
+}
+
+/// What is staged in a view, and what it leads to with what nodes report.
+///
+/// # Errors
+/// [`CommandError::Interrupted`].
+pub async fn draft_in(view: Arc<View>, reports: Reports) -> Result<Draft, CommandError> {
+    let prepared = match view.state.draft.is_empty() {
+        true => None,
+        false => Some(prepared_with(&view, view.state.draft.clone(), reports).await?),
+    };
+    Ok(Draft { view, prepared })
+}
+
+/// Makes the plan for a draft with what nodes report now.
+async fn prepared(
+    service: &dyn AdminService,
+    view: &Arc<View>,
+    draft: Vec<Change>,
+) -> Result<Result<Prepared, DraftRefusal>, CommandError> {
+    let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
+    prepared_with(view, draft, reports).await
+}
+
+/// Makes the plan for a draft, off the async threads.
+async fn prepared_with(
+    view: &Arc<View>,
+    draft: Vec<Change>,
+    reports: Reports,
+) -> Result<Result<Prepared, DraftRefusal>, CommandError> {
+    let view = Arc::clone(view);
+    let made = tokio::task::spawn_blocking(move || prepare(&view, &draft, reports)).await;
+    made.map_err(|error| CommandError::Interrupted { reason: error.to_string() })
+}
+
+/// Stages changes, all of them or none. What they lead to, with what is staged already, is refused before.
+///
+/// # Errors
+/// [`CommandError`]; unless the outcome is unknown, nothing was staged.
+pub async fn stage(
+    service: &dyn AdminService,
+    changes: &[ChangeRequest],
+    deadline: Instant,
+) -> Result<(), CommandError> {
+    let view = newest_view(service).await?;
+    let changes = changes.iter().map(|change| change_of(&view, change));
+    let mut changes = match changes.collect::<Result<Vec<_>, _>>() {
+        Err(CommandError::Cluster(ClusterRefusal::NotDown { node })) => {
+            return Err(not_down(service, node, deadline).await);
+        }
+        made => made?,
+    };
+    // The same command, now with --now, is no conflict.
+    let is_staged = |change: &Change| view.state.draft.contains(change);
+    changes.retain(|change| !matches!(change, Change::ReplaceLost { .. }) || !is_staged(change));
+    if let Some(node) = returned(&view.state, &changes) {
+        return Err(not_down(service, node, deadline).await);
+    }
+    // If a recovery has evicted the whole ring, no repair can remove its nodes: they leave when others join.
+    let evicted = view.state.barred_members();
+    let has_join = changes.iter().any(|change| matches!(change, Change::Join(_)));
+    if has_join && evicted.len() == view.ring.nodes().len() {
+        let named: Vec<_> =
+            view.state.draft.iter().chain(&changes).flat_map(Change::nodes).collect();
+        changes.extend(evicted.into_iter().filter(|it| !named.contains(it)).map(Change::Remove));
+    }
+    let draft = view.state.draft.iter().chain(&changes).cloned().collect();
+    prepared(service, &view, draft).await??;
+    order(service, ClusterCommand::StageAll(changes.clone()), deadline).await?;
+    shown(service, |state| changes.iter().all(|change| state.draft.contains(change))).await;
+    Ok(())
+}
+
+/// Why a node is not given up: it is not down, or group 0 has no leader that could have noticed.
+async fn not_down(service: &dyn AdminService, node: NodeId, deadline: Instant) -> CommandError {
+    match order(service, ClusterCommand::StageAll(Vec::new()), deadline).await {
+        Ok(_) => ClusterRefusal::NotDown { node }.into(),
+        Err(error) => error,
+    }
+}
+
+/// Forgets what is staged.
+///
+/// # Errors
+/// [`CommandError`].
+pub async fn clear(service: &dyn AdminService, deadline: Instant) -> Result<(), CommandError> {
+    order(service, ClusterCommand::ClearDraft, deadline).await?;
+    shown(service, |state| state.draft.is_empty()).await;
+    Ok(())
+}
+
+/// Carries out the plan that was reviewed: a compare-and-set on epoch and digest.
+///
+/// # Errors
+/// [`CommandError::Stale`] if another ring is in force, or something else is staged.
+pub async fn apply(
+    service: &dyn AdminService,
+    base_epoch: Epoch,
+    digest: &str,
+    deadline: Instant,
+) -> Result<PlanId, CommandError> {
+    newest_view(service).await?;
+    let plan = reviewed(service, base_epoch, digest).await?;
+    propose(service, PlanProposal::of(&plan, clock::wall_ms()), deadline).await
+}
+
+/// The staged plan of this name. It may have been looked at on a node whose view was newer than this one's,
+/// so that is waited for.
+async fn reviewed(
+    service: &dyn AdminService,
+    base_epoch: Epoch,
+    digest: &str,
+) -> Result<RingPlan, CommandError> {
+    let give_up = Instant::now() + VISIBLE_TIMEOUT;
+    loop {
+        let view = service.view().ok_or(RequestError::NotInitialised)?;
+        // The epoch only goes up: an older one will not come back.
+        if view.epoch() > base_epoch {
+            let (epoch, base) = (view.epoch(), base_epoch);
+            return Err(CommandError::Stale(format!("the current epoch is {epoch}, not {base}")));
+        }
+        let error = match view.state.draft.is_empty() {
+            true => CommandError::Stale("no changes are staged".to_owned()),
+            false => match prepared(service, &view, view.state.draft.clone()).await? {
+                Ok(made) if made.plan.digest.to_string() == digest => return Ok(made.plan),
+                Ok(_) => {
+                    let reason = "the staged changes were modified after the review";
+                    CommandError::Stale(reason.to_owned())
+                }
+                Err(refusal) => refusal.into(),
+            },
+        };
+        let newer = service.views().wait_until(|it| it.state.revision > view.state.revision);
+        if timeout_at(give_up.into(), newer).await.is_err() {
+            return Err(error);
+        }
+    }
+}
+
+/// Gives up a node that is in no ring: whoever owns nothing needs no plan for that.
+///
+/// # Errors
+/// [`CommandError`], also for a node that is not down.
+pub async fn give_up(
+    service: &dyn AdminService,
+    name: &NodeName,
+    deadline: Instant,
+) -> Result<(), CommandError> {
+    let view = newest_view(service).await?;
+    let node = known(&view, name)?;
+    order(service, ClusterCommand::GiveUp(node), deadline).await?;
+    shown(service, |state| !state.nodes.contains_key(&node)).await;
+    Ok(())
+}
+
+/// Does something to a plan, the last one unless one is named; returns the plan that is under way then.
+///
+/// # Errors
+/// [`CommandError`], also if the plan's phase does not allow it.
+pub async fn act(
+    service: &dyn AdminService,
+    action: PlanAction,
+    plan: Option<PlanId>,
+    deadline: Instant,
+) -> Result<PlanId, CommandError> {
+    let view = newest_view(service).await?;
+    let current = || view.state.current_plan().map(|plan| plan.id);
+    let plan = plan.or_else(current).ok_or(CommandError::NoPlan)?;
+    let at_ms = clock::wall_ms();
+    // Once the ring is published, nothing that is left of the plan can wait.
+    if matches!(action, PlanAction::Pause)
+        && let Some(published) = view.state.plan(plan).filter(|plan| !plan.is_moving())
+    {
+        let phase = published.phase.name().to_owned();
+        return Err(ClusterRefusal::WrongPhase { plan, phase }.into());
+    }
+    let command = match action {
+        PlanAction::Pause => ClusterCommand::Pause { plan, paused: true },
+        PlanAction::Resume => ClusterCommand::Pause { plan, paused: false },
+        PlanAction::Cancel => ClusterCommand::Cancel { plan, at_ms },
+        PlanAction::EndGrace => ClusterCommand::EndGrace { plan },
+        PlanAction::Rollback => {
+            return propose(service, rollback_order(&view.state, plan, at_ms)?, deadline).await;
+        }
+    };
+    order(service, command, deadline).await?;
+    Ok(plan)
+}
+
+/// Changes settings of the cluster.
+///
+/// # Errors
+/// [`CommandError`].
+pub async fn configure(
+    service: &dyn AdminService,
+    change: SettingsChange,
+    deadline: Instant,
+) -> Result<(), CommandError> {
+    order(service, ClusterCommand::Configure(change), deadline).await?;
+    shown(service, |state| {
+        let mut expected = state.settings.clone();
+        expected.change(change);
+        expected == state.settings
+    })
+    .await;
+    Ok(())
+}
+
+/// Puts the newest feature level in force that every node supports. Returns the levels before and after.
+///
+/// # Errors
+/// [`CommandError::NotUpgraded`] names the nodes that do not support a newer one, or do not answer.
+pub async fn finish_upgrade(
+    service: &dyn AdminService,
+    deadline: Instant,
+) -> Result<(Level, Level), CommandError> {
+    let view = newest_view(service).await?;
+    let before = view.state.level;
+    if before == Level::NEWEST {
+        return Ok((before, before));
+    }
+    let levels = supported_levels(service, &view.state).await;
+    let waiting_for = not_upgraded(&view.state, &levels);
+    if !waiting_for.is_empty() {
+        return Err(CommandError::NotUpgraded { nodes: waiting_for });
+    }
+    let to = levels.values().copied().min().unwrap_or(before);
+    let supported_by = levels.into_keys().collect();
+    order(service, ClusterCommand::RaiseLevel { to, supported_by }, deadline).await?;
+    shown(service, |state| state.level >= to).await;
+    Ok((before, to))
+}
+
+/// What all nodes support. The last one was restarted a moment ago, and is not asked in vain for that.
+async fn supported_levels(
+    service: &dyn AdminService,
+    state: &ClusterState,
+) -> BTreeMap<NodeId, Level> {
+    let patience = Instant::now() + RETURN_TIMEOUT;
+    loop {
+        let levels = service.supported_levels(Instant::now() + REPORT_TIMEOUT).await;
+        let mut up = state.nodes.iter().filter(|(_, record)| record.health == Health::Up);
+        if up.all(|(node, _)| levels.contains_key(node)) || Instant::now() >= patience {
+            return levels;
+        }
+        sleep(RETURN_POLL).await;
+    }
+}
+
+/// The nodes that keep a cluster at its feature level: they support no newer one, or do not answer.
+#[must_use]
+pub fn not_upgraded(state: &ClusterState, levels: &BTreeMap<NodeId, Level>) -> Vec<NodeId> {
+    let supports_more = |node: &NodeId| levels.get(node).is_some_and(|level| *level > state.level);
+    let mut waiting: Vec<_> = state.nodes.iter().filter(|(node, _)| !supports_more(node)).collect();
+    waiting.sort_by(|(_, one), (_, other)| one.registration.name.cmp(&other.registration.name));
+    waiting.into_iter().map(|(&node, _)| node).collect()
+}
+
+/// Keeps leaderships away from a node, or no longer. Returns how many it leads after they had time to leave.
+///
+/// # Errors
+/// [`CommandError`].
+pub async fn set_maintenance(
+    service: &dyn AdminService,
+    name: &NodeName,
+    on: bool,
+    deadline: Instant,
+) -> Result<u32, CommandError> {
+    let node = known(&*newest_view(service).await?, name)?;
+    if on {
+        // Whoever was restarted before may be back without the others having heard of it.
+        shown(service, |state| maintenance::check(state, node).is_ok()).await;
+        let view = newest_view(service).await?;
+        if let Err(StillNeeded { partitions, missing }) = maintenance::check(&view.state, node) {
+            let missing = missing.iter().map(ToString::to_string).collect();
+            return Err(CommandError::Needed { name: name.clone(), partitions, missing });
+        }
+    }
+    order(service, ClusterCommand::SetMaintenance { node, on }, deadline).await?;
+    shown(service, |state| state.maintenance.contains(&node) == on).await;
+    loop {
+        let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
+        let replicas = reports.get(&node).map_or(&[][..], |report| &report.replicas);
+        let led = replicas.iter().filter(|replica| replica.raft.part == Part::Leader).count();
+        if !on || led == 0 || Instant::now() + LEAVE_POLL >= deadline {
+            return Ok(u32::try_from(led).unwrap_or(u32::MAX));
+        }
+        sleep(LEAVE_POLL).await;
+    }
+}
+
+/// Has group 0 make a plan; returns once this node's view shows it.
+async fn propose(
+    service: &dyn AdminService,
+    proposal: PlanProposal,
+    deadline: Instant,
+) -> Result<PlanId, CommandError> {
+    match order(service, ClusterCommand::Apply(Box::new(proposal)), deadline).await? {
+        ClusterOutcome::Planned(id) => {
+            shown(service, |state| state.plan(id).is_some()).await;
+            Ok(id)
+        }
+        ClusterOutcome::Done | ClusterOutcome::Truncate(_) | ClusterOutcome::Refused(_) => {
+            Err(RequestError::OutcomeUnknown.into())
+        }
+    }
+}
+
+pub(crate) async fn order(
+    service: &dyn AdminService,
+    command: ClusterCommand,
+    deadline: Instant,
+) -> Result<ClusterOutcome, CommandError> {
+    match service.cluster(command, deadline).await? {
+        ClusterOutcome::Refused(refusal) => Err(refusal.into()),
+        outcome => Ok(outcome),
+    }
+}
+
+/// Waits until this node's view shows what was ordered, so that the next call sees it. If that takes too long
+/// the answer goes out all the same: the order was applied.
+pub(crate) async fn shown(service: &dyn AdminService, is_shown: impl Fn(&ClusterState) -> bool) {
+    let view = service.views().wait_until(|view| is_shown(&view.state));
+    let _ = timeout(VISIBLE_TIMEOUT, view).await;
+}
+
+/// A change with nodes by their identities.
+fn change_of(view: &View, change: &ChangeRequest) -> Result<Change, CommandError> {
+    Ok(match change {
+        ChangeRequest::Join { node } => {
+            let id = known(view, node)?;
+            if view.state.successor(id).is_some() {
+                return Err(CommandError::Replaceable { name: node.clone() });
+            }
+            Change::Join(spec(view, id)?)
+        }
+        ChangeRequest::Drain { node } => Change::Drain(known(view, node)?),
+        ChangeRequest::Remove { node } => Change::Remove(known(view, node)?),
+        ChangeRequest::Replace { old, new } if old == new => replace_lost(view, old)?,
+        ChangeRequest::Replace { old, new } => {
+            Change::Replace { old: known(view, old)?, new: spec(view, known(view, new)?)? }
+        }
+        ChangeRequest::Reweight { node, weight } => {
+            let weight = Weight::new(*weight)
+                .map_err(|error| CommandError::Malformed { reason: error.to_string() })?;
+            Change::Reweight { node: known(view, node)?, weight }
+        }
+    })
+}
+
+/// A member that is down gives way to the new node that has registered under its name.
+fn replace_lost(view: &View, name: &NodeName) -> Result<Change, CommandError> {
+    let old = known(view, name)?;
+    match view.state.successor(old) {
+        Some(new) => Ok(Change::ReplaceLost { old, new: spec(view, new)? }),
+        None if returned(&view.state, &[Change::Remove(old)]).is_some() => {
+            Err(ClusterRefusal::NotDown { node: old }.into())
+        }
+        None => Err(CommandError::NoReplacement { name: name.clone() }),
+    }
+}
+
+fn known(view: &View, name: &NodeName) -> Result<NodeId, CommandError> {
+    let record = view.state.node_named(name);
+    let id = record.map(|record| record.registration.id);
+    id.ok_or_else(|| CommandError::NoSuchNode { name: name.clone() })
+}
+
+fn spec(view: &View, node: NodeId) -> Result<NodeSpec, RequestError> {
+    view.state.spec(node).ok_or(RequestError::NotInitialised)
+}

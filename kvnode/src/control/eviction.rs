@@ -1,0 +1,114 @@
+//! Carries out the automatic evictions that [`kvcore::decisions::eviction`] decides, on group 0's leader.
+//!
+//! The plan is made like an operator's, under the same rules. Where they forbid it nothing changes, and an alarm says
+//! what is missing.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvcore::GroupId;
+use kvcore::cluster::{ClusterCommand, ClusterOutcome, PlanProposal};
+use kvcore::decisions::eviction::{Eviction, EvictionTimers};
+use migration::PlanKind;
+use placement::{Change, NodeId};
+use tokio::time::sleep;
+
+use crate::core_handle::groups::GroupTable;
+use crate::observability::alarms::{Alarms, Standing};
+use crate::router::Router;
+use crate::runtime::clock;
+use crate::status::draft::prepare;
+use crate::status::node_report::Reporter;
+use crate::status::plans::{name_of, with_names};
+use crate::status::words::all_of;
+use crate::view::{View, ViewHandle};
+
+/// How often it is looked who is down.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Time for other nodes to tell what they hold, and for group 0 to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What repairs need of the node.
+pub(crate) struct Evictor {
+    pub view: ViewHandle,
+    pub groups: GroupTable,
+    pub reporter: Reporter,
+    pub router: Arc<Router>,
+    pub alarms: Alarms,
+}
+
+impl Evictor {
+    /// Looks after the cluster for as long as the node runs.
+    pub async fn run(self) {
+        let mut timers = EvictionTimers::default();
+        loop {
+            sleep(LOOK_EVERY).await;
+            let Some(view) = self.view.load() else { continue };
+            let now = clock::now();
+            timers.observe(&view.state, self.view.age().unwrap_or_default(), now);
+            let group0 = self.groups.load().get(GroupId::CLUSTER).cloned();
+            if !group0.is_some_and(|group| group.leads_here) {
+                self.alarms.set_standing(Standing::Unrepaired, None);
+                continue;
+            }
+            if let Some(without) = timers.outdated_voters(&view.state, now) {
+                let command = ClusterCommand::ChooseGroup0 { without };
+                // It is looked at again a second later.
+                let _ = self.router.cluster(command, Instant::now() + ANSWER_TIMEOUT).await;
+            }
+            let trouble = match timers.decide(&view.state, now) {
+                Eviction::None => None,
+                Eviction::RetryLater => continue,
+                Eviction::Blocked(nodes, obstacle) => Some((nodes, obstacle.to_string())),
+                Eviction::Due(changes) => {
+                    let nodes = changes.iter().filter_map(Change::lost).collect();
+                    self.evict(&view, changes).await.err().map(|reason| (nodes, reason))
+                }
+            };
+            self.tell(&view, trouble);
+        }
+    }
+
+    /// Applies the plan that restores the copies of nodes elsewhere.
+    async fn evict(&self, view: &Arc<View>, changes: Vec<Change>) -> Result<(), String> {
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        let reports = self.reporter.all(view, deadline).await;
+        let made = {
+            let view = Arc::clone(view);
+            tokio::task::spawn_blocking(move || prepare(&view, &changes, reports)).await
+        };
+        let prepared = made.map_err(|error| error.to_string())?.map_err(|it| it.to_string())?;
+        let order = PlanProposal::of(&prepared.plan, clock::wall_ms());
+        let order = PlanProposal { kind: PlanKind::Repair, ..order };
+        let command = ClusterCommand::Apply(Box::new(order));
+        match self.router.cluster(command, deadline).await {
+            Ok(ClusterOutcome::Refused(refusal)) => Err(refusal.to_string()),
+            Ok(_) => Ok(()),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// Raises the alarm that copies are not restored, and logs it once; or ends it.
+    fn tell(&self, view: &View, trouble: Option<(BTreeSet<NodeId>, String)>) {
+        let Some((nodes, reason)) = trouble else {
+            self.alarms.set_standing(Standing::Unrepaired, None);
+            return;
+        };
+        let names = all_of(nodes.iter().map(|node| name_of(view, *node)));
+        let reason = with_names(&reason, view);
+        let (lost, help) = match nodes.iter().any(|node| view.state.is_barred(*node)) {
+            true => (format!("{names} will not come back"), "Add a node with `kvctl join`"),
+            false => (
+                format!("{names} has been down for too long"),
+                "Restart it, or add another node with `kvctl join`",
+            ),
+        };
+        let detail = format!(
+            "{lost}, and the affected replicas cannot be rebuilt elsewhere: {reason}. {help}"
+        );
+        if self.alarms.set_standing(Standing::Unrepaired, Some(detail.clone())) {
+            tracing::warn!(node = %names, "{detail}");
+        }
+    }
+}

@@ -1,0 +1,10 @@
+//! Changes the cluster: operators' commands and automatic work. The safety decisions are in [`kvcore::decisions`].
+
+pub mod bootstrap;
+pub mod commands;
+pub(crate) mod eviction;
+pub mod recovery;
+pub mod registration;
+pub mod scrub;
+pub mod seeds;
+pub(crate) mod view_refresh;

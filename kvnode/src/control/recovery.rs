@@ -1,0 +1,182 @@
+//! Carries out a recovery that [`kvcore::decisions::recovery`] decides.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join;
+use kvcore::Level;
+use kvcore::cluster::{ClusterRefusal, Continuation, RecoveryId, RecoveryOrder};
+use kvcore::decisions::recovery::{Findings, findings, witness};
+use placement::{NodeId, NodeName, PartitionId};
+use tokio::time::sleep;
+
+use super::commands::{CommandError, REPORT_TIMEOUT, newest_view, order, shown};
+use crate::service::AdminService;
+use crate::status::plans::name_of;
+use crate::view::View;
+
+/// How often a recovery is ordered again that group 0 does not see the reason for yet.
+const SETTLE_POLL: Duration = Duration::from_millis(500);
+
+/// Asks all nodes what they have, and finds what has no majority.
+///
+/// # Errors
+/// [`CommandError`] before there is a cluster, or if a missing node is still reached by another one.
+pub async fn find(
+    service: &dyn AdminService,
+    deadline: Instant,
+) -> Result<(Arc<View>, Findings), CommandError> {
+    loop {
+        let view = newest_view(service).await?;
+        let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT);
+        let (mut reports, mut at_seeds) = join(reports, service.nodes_at_seeds()).await;
+        at_seeds.retain(|node| !view.state.is_barred(*node));
+        reports.retain(|node, _| !view.state.is_barred(*node));
+        let found = findings(&view.state, &reports);
+        let name = |node| name_of(&view, node);
+        let reached = |node: &NodeId| match at_seeds.contains(node) {
+            // It has moved, and the connections have yet to follow.
+            true => Some((name(*node), service.node_name().to_string())),
+            false => Some((name(*node), name(witness(&view.state, &reports, *node)?))),
+        };
+        let Some((node, witness)) = found.gone.iter().find_map(reached) else {
+            return Ok((view, found));
+        };
+        if Instant::now() + SETTLE_POLL + REPORT_TIMEOUT >= deadline {
+            return Err(CommandError::StillReached { node, witness });
+        }
+        // It may have died just now.
+        sleep(SETTLE_POLL).await;
+    }
+}
+
+/// Has everything without a majority go on from what is left, if these are the nodes that are missing. Of the
+/// partitions without a replica, those in `restart_empty` restart without keys.
+///
+/// # Errors
+/// [`CommandError`]; what was recovered until then stays so, and the order can be given again.
+pub async fn recover(
+    service: &dyn AdminService,
+    gone: &[NodeName],
+    restart_empty: &BTreeSet<PartitionId>,
+    deadline: Instant,
+) -> Result<(Arc<View>, Findings), CommandError> {
+    let (view, found) = find(service, deadline).await?;
+    let missing: BTreeSet<String> = found.gone.iter().map(|it| name_of(&view, *it)).collect();
+    if missing != gone.iter().map(ToString::to_string).collect() {
+        return Err(CommandError::OthersGone { gone: missing.into_iter().collect() });
+    }
+    if let Some(partition) = restart_empty.iter().find(|it| found.partitions.get(it) != Some(&None))
+    {
+        let reason = format!("partition {partition} has a replica, and is not restarted empty");
+        return Err(CommandError::Malformed { reason });
+    }
+    if !restart_empty.is_empty() && view.state.level < Level::EIGHTH {
+        return Err(ClusterRefusal::LevelTooLow { needed: Level::EIGHTH }.into());
+    }
+    if let Some(node) = found.group0 {
+        let before = view.state.revision;
+        service.recover_group0(node, found.gone.clone(), deadline).await?;
+        shown(service, |state| state.revision > before).await;
+    }
+    let is_barred = |node: &NodeId| service.view().is_some_and(|view| view.state.is_barred(*node));
+    // A partition restarts empty on a node that the repair gives it, and the repair begins when the lost nodes are barred.
+    let needs_repair = !restart_empty.is_empty() && !found.gone.iter().all(is_barred);
+    if needs_repair || found.partitions.values().any(Option::is_some) {
+        let survivors = |now: &Findings| {
+            let is_reviewed = |partition| found.partitions.contains_key(&partition);
+            now.continuations()
+                .filter(|(it, from)| is_reviewed(*it) && *from != Continuation::Empty)
+                .collect()
+        };
+        continue_from(service, (&found, view.state.level), survivors, deadline).await?;
+    }
+    if !restart_empty.is_empty() {
+        let empty = |now: &Findings| {
+            let lost = restart_empty.iter().filter(|it| now.partitions.get(it) == Some(&None));
+            lost.map(|partition| (*partition, Continuation::Empty)).collect()
+        };
+        continue_from(service, (&found, view.state.level), empty, deadline).await?;
+    }
+    Ok((view, found))
+}
+
+/// Orders a recovery until group 0 sees the reason for it. Logs may grow while it waits, so each attempt looks again.
+async fn continue_from(
+    service: &dyn AdminService,
+    (reviewed, level): (&Findings, Level),
+    partitions: impl Fn(&Findings) -> Vec<(PartitionId, Continuation)>,
+    deadline: Instant,
+) -> Result<(), CommandError> {
+    let mut wanted = partitions(reviewed);
+    loop {
+        let before = service.view().map_or(0, |view| view.state.recoveries.len());
+        let (id, gone) = (RecoveryId(rand::random()), reviewed.gone.clone());
+        let recovery = RecoveryOrder {
+            id,
+            gone,
+            partitions: wanted.clone(),
+            voteless: reviewed.voteless.clone(),
+            at_ms: 0,
+        };
+        match order(service, recovery.command(level), deadline).await {
+            // Whoever leads group 0 has yet to notice which nodes live, and which do not.
+            Err(CommandError::Cluster(
+                ClusterRefusal::NotDown { .. }
+                | ClusterRefusal::StillNeeded { .. }
+                | ClusterRefusal::NoSuchReplica { .. },
+            )) if Instant::now() + SETTLE_POLL < deadline => sleep(SETTLE_POLL).await,
+            Err(error) => return Err(error),
+            Ok(_) => {
+                shown(service, |state| state.recoveries.len() > before).await;
+                return Ok(());
+            }
+        }
+        let now = partitions(&find(service, deadline).await?.1);
+        if now.len() != wanted.len() {
+            return Err(CommandError::Malformed {
+                reason: "nodes came or went during the recovery: run `kvctl recover` again"
+                    .to_owned(),
+            });
+        }
+        wanted = now;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::tests::fake::{Fake, first_view, name, reports};
+
+    #[tokio::test]
+    async fn a_node_that_somebody_still_reaches_is_not_given_up() {
+        let (service, view) = (Fake::founded(), first_view());
+        let mut reports = reports(&view, &[2, 3]);
+        for report in reports.values_mut() {
+            report.epoch = view.epoch();
+            report.unreachable.remove(&NodeId::from_u128(3));
+        }
+        *service.reports.lock().unwrap() = reports;
+        let refusal =
+            recover(&service, &[name("n2"), name("n3")], &BTreeSet::new(), Instant::now())
+                .await
+                .unwrap_err();
+        assert!(refusal.to_string().starts_with("n3 is still connected to n1"), "{refusal}");
+        assert!(find(&service, Instant::now()).await.is_err(), "nor is it proposed");
+    }
+
+    #[tokio::test]
+    async fn a_node_that_answers_as_a_seed_is_not_given_up() {
+        let (mut service, view) = (Fake::founded(), first_view());
+        let mut reports = reports(&view, &[2, 3]);
+        for report in reports.values_mut() {
+            report.unreachable = [2, 3].map(|it| (NodeId::from_u128(it), String::new())).into();
+        }
+        *service.reports.lock().unwrap() = reports;
+        assert_eq!(find(&service, Instant::now()).await.unwrap().1.gone.len(), 2);
+        service.at_seeds.insert(NodeId::from_u128(3));
+        let refusal = find(&service, Instant::now()).await.unwrap_err();
+        assert!(refusal.to_string().starts_with("n3 is still connected to n1"), "{refusal}");
+    }
+}

@@ -1,0 +1,265 @@
+//! Entering the directory: a new node asks its seeds, a member tells the cluster what changed.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal};
+use placement::Epoch;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::bootstrap::Acceptor;
+use super::seeds::Seeds;
+use crate::identity::local::LocalNode;
+use crate::observability::alarms::{Alarms, Standing};
+use crate::observability::log_once::LogOnce;
+use crate::router::Router;
+use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::transport::{AddressCallError, Peers};
+use crate::view::View;
+
+/// Time for one attempt to register.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause after a first attempt that failed; doubled with each further one.
+const PAUSE_FIRST: Duration = Duration::from_millis(500);
+/// The longest pause between attempts.
+const PAUSE_LONGEST: Duration = Duration::from_secs(5);
+
+/// How far a node's registration has come.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum RegistrationState {
+    /// No cluster is known and no seeds are given: the node waits to be founded.
+    #[default]
+    Waiting,
+    /// A cluster is looked for or asked.
+    Asking,
+    /// The directory says of this node what it says of itself.
+    Registered {
+        /// The epoch in which that was seen.
+        epoch: Epoch,
+    },
+    /// The node has left the cluster: it holds nothing any more and is about to stop.
+    Departed {
+        /// Whether it was given up with its data.
+        is_lost: bool,
+    },
+    /// The cluster refused this node; it is asked again, since a name may become free.
+    Refused(ClusterRefusal),
+}
+
+/// What a node is told whose identity was given up.
+const GIVEN_UP: &str = "this node was replaced or removed as lost: its data is out of date and is \
+                        not served. To join as a new node, start it with a new, empty data directory. Keep this \
+                        one until `kvctl check` passes";
+
+/// What a node says that belongs to no cluster and knows nobody to ask.
+const UNFOUNDED: &str = "this node belongs to no cluster: waiting for `kvctl init`; to join an existing \
+                         cluster, start it with --seeds";
+
+/// Why what a node says of itself is refused, and what to do.
+fn told_to(local: &LocalNode, refusal: &ClusterRefusal) -> String {
+    let name = &local.registration().name;
+    let known = local.view().load();
+    let known = known.as_ref().and_then(|view| view.node(local.id()));
+    match (refusal, known.map(|known| &known.registration)) {
+        (ClusterRefusal::ZoneInUse { zone, .. }, _) => format!(
+            "this node holds replicas in zone {zone}: start it with `--zone {zone}`, or drain it \
+             before you move it to another zone"
+        ),
+        (ClusterRefusal::NameTaken { .. }, Some(known)) => format!(
+            "another node is named {name}: start this node with its previous name, `--name {}`",
+            known.name
+        ),
+        (ClusterRefusal::NameTaken { .. }, None) => format!(
+            "another {name} is still up. This node can replace it a few seconds after it stops; \
+             if it is not a replacement, give this node another name"
+        ),
+        (ClusterRefusal::NameLeaving { .. }, _) => format!(
+            "another {name} is down and still holds old replicas from a plan: evict it with \
+             `kvctl remove {name}`"
+        ),
+        (ClusterRefusal::Barred { .. }, _) => GIVEN_UP.to_owned(),
+        (other, _) => other.to_string(),
+    }
+}
+
+/// Keeps the directory's line about this node true.
+pub(crate) struct Registrar {
+    pub local: LocalNode,
+    pub peers: Peers,
+    pub router: Arc<Router>,
+    pub acceptor: Acceptor,
+    pub seeds: Seeds,
+    pub state: watch::Sender<RegistrationState>,
+    /// Seeds whose clusters this version cannot join.
+    pub unreadable: LogOnce<String>,
+    pub alarms: Alarms,
+}
+
+impl Registrar {
+    /// Runs for as long as the node does: whenever view and node disagree, it asks for a change.
+    pub async fn run(self) {
+        let mut changes = self.local.view().changes();
+        let mut pause = PAUSE_FIRST;
+        let mut was_member = false;
+        if self.standing(was_member) == RegistrationState::Waiting {
+            tracing::info!("{UNFOUNDED}");
+        }
+        loop {
+            changes.borrow_and_update();
+            let next = match self.standing(was_member) {
+                RegistrationState::Asking => self.ask().await,
+                settled => settled,
+            };
+            // Nothing changes that refusal any more.
+            let next = match next {
+                RegistrationState::Refused(ClusterRefusal::Barred { .. }) => {
+                    RegistrationState::Departed { is_lost: true }
+                }
+                next => next,
+            };
+            let settled = match &next {
+                RegistrationState::Waiting
+                | RegistrationState::Registered { .. }
+                | RegistrationState::Departed { .. } => true,
+                RegistrationState::Asking | RegistrationState::Refused(_) => false,
+            };
+            was_member |= matches!(next, RegistrationState::Registered { .. });
+            self.note(next);
+            if settled {
+                pause = PAUSE_FIRST;
+                if changes.changed().await.is_err() {
+                    return;
+                }
+            } else {
+                // A founding or a view that comes in between ends the pause.
+                let _ = timeout(pause, changes.changed()).await;
+                pause = (pause * 2).min(PAUSE_LONGEST);
+            }
+        }
+    }
+
+    /// What follows from the view in force.
+    ///
+    /// A node that was in the directory while this process ran, and is no longer, has left. One that
+    /// starts after it has left asks to be let in again.
+    fn standing(&self, was_member: bool) -> RegistrationState {
+        let local = &self.local;
+        local.view().with(|view| match view {
+            None if self.seeds.addresses().is_empty() => RegistrationState::Waiting,
+            None => RegistrationState::Asking,
+            Some(view) => {
+                if let Some(departure) = view.state.departed.get(&local.id())
+                    && was_member
+                {
+                    return RegistrationState::Departed { is_lost: departure.is_lost };
+                }
+                let line = view.node(local.id()).map(|record| &record.registration);
+                match line == Some(local.registration()) {
+                    true => RegistrationState::Registered { epoch: view.epoch() },
+                    false => RegistrationState::Asking,
+                }
+            }
+        })
+    }
+
+    fn note(&self, next: RegistrationState) {
+        let refused = match &next {
+            RegistrationState::Refused(refusal) => Some(told_to(&self.local, refusal)),
+            _ => None,
+        };
+        self.alarms.set_standing(Standing::RegistrationRefused, refused.clone());
+        self.state.send_if_modified(|state| {
+            if *state == next {
+                return false;
+            }
+            match &next {
+                // Said at the start, which is the only time that a node comes to this.
+                RegistrationState::Waiting => {}
+                RegistrationState::Asking => tracing::info!("requesting registration"),
+                // The epoch alone is no news of this node.
+                RegistrationState::Registered { .. }
+                    if matches!(state, RegistrationState::Registered { .. }) => {}
+                RegistrationState::Registered { epoch } => self.tell_registered(*epoch),
+                RegistrationState::Departed { is_lost: false } => {
+                    tracing::info!("this node has left the cluster");
+                }
+                RegistrationState::Departed { is_lost: true } => {
+                    tracing::error!("{GIVEN_UP}");
+                }
+                RegistrationState::Refused(refusal) => {
+                    let told = refused.as_deref().unwrap_or_default();
+                    match refusal {
+                        // What replaces a node meets this if it is quick, and waits.
+                        ClusterRefusal::NameTaken { .. } => {
+                            tracing::info!("not registered: {told}")
+                        }
+                        _ => tracing::warn!("not registered: {told}"),
+                    }
+                }
+            }
+            *state = next;
+            true
+        });
+    }
+
+    fn tell_registered(&self, epoch: Epoch) {
+        let name = &self.local.registration().name;
+        let replaces = |view: Option<&View>| view?.state.predecessor(self.local.id());
+        match self.local.view().with(replaces) {
+            Some(_member) => tracing::info!(
+                %epoch,
+                "registered as the replacement for {name}, which is down: run `kvctl replace \
+                 {name} --now`"
+            ),
+            None => tracing::info!(%epoch, "registered"),
+        }
+    }
+
+    async fn ask(&self) -> RegistrationState {
+        if self.local.cluster().is_some() && self.local.view().load().is_some() {
+            let command = ClusterCommand::Register(self.local.registration().clone());
+            let deadline = Instant::now() + ATTEMPT_TIMEOUT;
+            match self.router.cluster(command, deadline).await {
+                Ok(ClusterOutcome::Refused(refusal)) => return RegistrationState::Refused(refusal),
+                // The view will tell.
+                Ok(
+                    ClusterOutcome::Done | ClusterOutcome::Truncate(_) | ClusterOutcome::Planned(_),
+                ) => {
+                    return RegistrationState::Asking;
+                }
+                Err(error) => tracing::debug!(%error, "could not register"),
+            }
+        }
+        tokio::join!(self.ask_seeds(), self.seeds.find_cluster()).0
+    }
+
+    async fn ask_seeds(&self) -> RegistrationState {
+        for seed in self.seeds.addresses() {
+            let request = PeerRequest::Register(self.local.registration().clone());
+            let deadline = Instant::now() + ATTEMPT_TIMEOUT;
+            match self.peers.call_address(seed, request, deadline).await {
+                Ok((_, PeerAnswer::Registered(state))) => {
+                    if let Err(refusal) = self.acceptor.accept(*state).await {
+                        tracing::error!(%seed, %refusal, "cannot join the seed's cluster");
+                    }
+                    return self.standing(false);
+                }
+                Ok((_, PeerAnswer::Refused(PeerRefusal::Cluster(refusal)))) => {
+                    return RegistrationState::Refused(refusal);
+                }
+                Ok((_, PeerAnswer::Refused(refusal))) => {
+                    tracing::debug!(%seed, %refusal, "the seed cannot register this node");
+                }
+                Ok(_) => tracing::debug!(%seed, "the seed answers something else"),
+                Err(error @ AddressCallError::Unreadable { .. })
+                    if self.unreadable.failed(seed.clone(), &error.to_string()) =>
+                {
+                    tracing::error!("cannot join the seed's cluster: {error}");
+                }
+                Err(error) => tracing::debug!(%seed, %error, "the seed cannot be asked"),
+            }
+        }
+        RegistrationState::Asking
+    }
+}

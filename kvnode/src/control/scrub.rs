@@ -1,0 +1,191 @@
+//! Comparing all copies on order, and replacing those that an operator calls wrong.
+//!
+//! Which copy is right is never decided here: most of them may be wrong.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvapi::scrub::{PartitionDifference, ScrubStatus};
+use kvcore::cluster::ClusterCommand;
+use kvcore::decisions::survey::Survey;
+use kvcore::group::Difference;
+use kvcore::report::{Part, RaftReport, Reports};
+use placement::{NodeId, NodeName, PartitionId};
+
+use super::commands::{CommandError, REPORT_TIMEOUT, newest_view, order, shown};
+use crate::service::AdminService;
+use crate::status::plans::name_of;
+use crate::status::words::all_of;
+use crate::view::View;
+
+/// Stands for the range in which a replica differs that was set aside.
+const SET_ASIDE: &str = "the last row has another history";
+
+/// When all copies were last compared, and how they differ.
+///
+/// # Errors
+/// [`CommandError`] before there is a cluster.
+pub async fn status(service: &dyn AdminService) -> Result<ScrubStatus, CommandError> {
+    let (view, reports) = survey(service).await?;
+    Ok(describe(&view, &reports))
+}
+
+/// Has all copies compared now. Returns once that is on record.
+///
+/// # Errors
+/// [`CommandError`].
+pub async fn start(
+    service: &dyn AdminService,
+    deadline: Instant,
+) -> Result<ScrubStatus, CommandError> {
+    let before = newest_view(service).await?.state.scrub_ordered_ms;
+    order(service, ClusterCommand::Scrub { at_ms: 0 }, deadline).await?;
+    shown(service, |state| state.scrub_ordered_ms > before).await;
+    status(service).await
+}
+
+/// Has the copies on these nodes that differ from others replaced by those. Returns the partitions.
+///
+/// # Errors
+/// [`CommandError::Malformed`] if they have none, or if no other copy would be left.
+pub async fn repair(
+    service: &dyn AdminService,
+    names: &[NodeName],
+    deadline: Instant,
+) -> Result<Vec<PartitionId>, CommandError> {
+    let (view, reports) = survey(service).await?;
+    let known = |name: &NodeName| {
+        let record = view.state.node_named(name);
+        let id = record.map(|record| record.registration.id);
+        id.ok_or_else(|| CommandError::NoSuchNode { name: name.clone() })
+    };
+    let wrong = names.iter().map(known).collect::<Result<BTreeSet<NodeId>, _>>()?;
+    let wanted = copies_to_replace(&view, &reports, &wrong)?;
+    for (node, partitions) in &wanted {
+        service.replace_data(*node, partitions.clone(), deadline).await?;
+    }
+    Ok(wanted.into_values().flatten().collect::<BTreeSet<_>>().into_iter().collect())
+}
+
+async fn survey(service: &dyn AdminService) -> Result<(Arc<View>, Reports), CommandError> {
+    let view = newest_view(service).await?;
+    Ok((view, service.reports(true, Instant::now() + REPORT_TIMEOUT).await))
+}
+
+/// What the leader of each partition tells.
+fn leaders(reports: &Reports) -> BTreeMap<PartitionId, &RaftReport> {
+    let mut leaders: BTreeMap<PartitionId, &RaftReport> = BTreeMap::new();
+    let replicas = reports.values().flat_map(|report| &report.replicas);
+    for replica in replicas.filter(|replica| replica.raft.part == Part::Leader) {
+        let known = leaders.entry(replica.partition).or_insert(&replica.raft);
+        if known.term < replica.raft.term {
+            *known = &replica.raft;
+        }
+    }
+    leaders
+}
+
+/// Replicas that were set aside differ from their leader's without a comparison.
+fn differences(reports: &Reports) -> impl Iterator<Item = (PartitionId, Difference)> {
+    let mut set_aside: BTreeMap<PartitionId, Vec<NodeId>> = BTreeMap::new();
+    for (node, report) in reports {
+        for replica in report.replicas.iter().filter(|replica| replica.raft.is_set_aside) {
+            set_aside.entry(replica.partition).or_default().push(*node);
+        }
+    }
+    leaders(reports).into_iter().filter_map(move |(partition, raft)| {
+        let set_aside = set_aside.remove(&partition).map(|aside| {
+            let others = raft.voters.iter().filter(|node| !aside.contains(node)).copied().collect();
+            Difference { range: SET_ASIDE.to_owned(), alike: vec![others, aside] }
+        });
+        Some((partition, set_aside.or_else(|| raft.difference.clone())?))
+    })
+}
+
+fn describe(view: &View, reports: &Reports) -> ScrubStatus {
+    let ordered_ms = view.state.scrub_ordered_ms;
+    let every = view.state.settings.scrub_every().unwrap_or(Duration::ZERO);
+    let partitions = view.ring.partition_bits().count();
+    let compared_at: Vec<u64> = leaders(reports).values().map(|raft| raft.compared_ms).collect();
+    let since = compared_at.iter().filter(|at| **at >= ordered_ms.max(1)).count();
+    let all_told = compared_at.len() == partitions as usize;
+    let oldest = compared_at.iter().min().copied().filter(|at| all_told && *at > 0);
+    let names = |nodes: &Vec<NodeId>| nodes.iter().map(|node| name_of(view, *node)).collect();
+    let differences = differences(reports).map(|(partition, difference)| PartitionDifference {
+        partition,
+        range: difference.range.clone(),
+        alike: difference.alike.iter().map(names).collect(),
+    });
+    let survey =
+        Survey { state: &view.state, reports, is_live: |node| reports.contains_key(&node) };
+    ScrubStatus {
+        every_ms: u64::try_from(every.as_millis()).unwrap_or(u64::MAX),
+        ordered_at: (ordered_ms > 0).then_some(ordered_ms),
+        partitions,
+        compared: u32::try_from(since).unwrap_or(u32::MAX),
+        incomplete: survey.partitions().under_replicated,
+        oldest_at: oldest,
+        differences: differences.collect(),
+    }
+}
+
+/// The partitions that each of these nodes has to copy anew.
+fn copies_to_replace(
+    view: &View,
+    reports: &Reports,
+    wrong: &BTreeSet<NodeId>,
+) -> Result<BTreeMap<NodeId, Vec<PartitionId>>, CommandError> {
+    let malformed = |reason| Err(CommandError::Malformed { reason });
+    let mut wanted: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
+    for (partition, Difference { alike, range }) in differences(reports) {
+        // The side with the leader cannot be replaced by replicas that serve nothing.
+        if range == SET_ASIDE {
+            for node in alike.iter().skip(1).flatten().filter(|node| wrong.contains(node)) {
+                wanted.entry(*node).or_default().push(partition);
+            }
+            continue;
+        }
+        let holders: BTreeSet<NodeId> = alike.iter().flatten().copied().collect();
+        if holders.is_subset(wrong) {
+            return malformed(format!("no replica of partition {partition} would be left"));
+        }
+        for node in holders.intersection(wrong) {
+            wanted.entry(*node).or_default().push(partition);
+        }
+    }
+    let group0 =
+        || reports.iter().filter_map(|(node, it)| Some((*node, it.cluster_group.as_ref()?)));
+    if group0().any(|(_, raft)| raft.part == Part::Leader) {
+        for (node, _) in group0().filter(|(node, raft)| raft.is_set_aside && wrong.contains(node)) {
+            wanted.entry(node).or_default();
+        }
+    }
+    if wanted.is_empty() {
+        let names = all_of(wrong.iter().map(|node| name_of(view, *node)));
+        return malformed(format!(
+            "no divergent replica is known on {names}. If a node has just started, try again in a few seconds"
+        ));
+    }
+    Ok(wanted)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http::tests::fake::{first_view, reports};
+
+    #[test]
+    fn all_copies_but_the_last_can_be_replaced() {
+        let (view, [one, two, three]) = (first_view(), [1, 2, 3].map(NodeId::from_u128));
+        let mut reports = reports(&view, &[]);
+        for report in reports.values_mut() {
+            let alike = vec![vec![one, two], vec![three]];
+            report.replicas[0].raft.difference = Some(Difference { range: String::new(), alike });
+        }
+        let most = copies_to_replace(&view, &reports, &[one, two].into()).unwrap();
+        assert!(most.into_keys().eq([one, two]));
+        let all = copies_to_replace(&view, &reports, &[one, two, three].into());
+        assert!(matches!(all, Err(CommandError::Malformed { .. })), "{all:?}");
+    }
+}

@@ -1,0 +1,225 @@
+//! Keeping the view new: asking group 0 whether it is, and fetching one that others work under.
+//!
+//! Cores push views and ask for them as well. This task is for what they do not see: an epoch in the
+//! header of a frame, and the age of a view that nobody changes.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::{join, join_all};
+use kvcore::cluster::{ClusterState, Health};
+use kvcore::message::PeerMessage;
+use kvcore::{Event, GroupId, Revision};
+use placement::{Epoch, NodeId};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use crate::core_handle::CoreHandle;
+use crate::identity::local::LocalNode;
+use crate::router::Router;
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::transport::Peers;
+
+/// How often the view is confirmed.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Time to ask one node.
+const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Sightings of newer epochs that may wait; one is enough to fetch what all of them saw.
+const SIGHTINGS_MAX: usize = 8;
+
+/// A newer epoch in the header of a frame.
+#[derive(Debug)]
+struct Sighting {
+    peer_address: String,
+    epoch: Epoch,
+}
+
+/// Tells the keeper of newer epochs. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct EpochWatch {
+    sightings: mpsc::Sender<Sighting>,
+}
+
+impl EpochWatch {
+    /// Another node works under a newer epoch.
+    pub fn seen(&self, peer_address: &str, epoch: Epoch) {
+        // With a full queue the view is being fetched already.
+        if self.sightings.capacity() > 0 {
+            let peer_address = peer_address.to_owned();
+            let _ = self.sightings.try_send(Sighting { peer_address, epoch });
+        }
+    }
+}
+
+/// Where newer views come from. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct ViewSource {
+    pub local: LocalNode,
+    pub peers: Peers,
+    pub router: Arc<Router>,
+    pub core: CoreHandle,
+    pub seeds: Arc<[String]>,
+}
+
+/// Keeps the view new, for as long as the node runs.
+pub(crate) struct ViewRefresher {
+    source: ViewSource,
+    sightings: mpsc::Receiver<Sighting>,
+}
+
+/// The way to a keeper that is made later, since whoever tells it of epochs is made earlier.
+pub(crate) struct EpochSightings(mpsc::Receiver<Sighting>);
+
+/// Both ends of the queue of sightings.
+pub(crate) fn epoch_watch() -> (EpochWatch, EpochSightings) {
+    let (sender, receiver) = mpsc::channel(SIGHTINGS_MAX);
+    (EpochWatch { sightings: sender }, EpochSightings(receiver))
+}
+
+impl ViewRefresher {
+    pub fn new(source: ViewSource, sightings: EpochSightings) -> Self {
+        Self { source, sightings: sightings.0 }
+    }
+
+    pub async fn run(mut self) {
+        join(self.source.ask_all(), self.source.ask_seeds()).await;
+        for turn in 0.. {
+            match timeout(INTERVAL, self.sightings.recv()).await {
+                Ok(Some(sighting)) => self.source.fetch(sighting).await,
+                Ok(None) => return,
+                Err(_elapsed) => {
+                    self.source.confirm().await;
+                    join(self.source.ask_in_turn(turn), self.source.ask_seed_in_turn(turn)).await;
+                }
+            }
+        }
+    }
+}
+
+impl ViewSource {
+    /// Asks group 0's leader for a newer view, and waits until that is in force here. Without an answer in time
+    /// everything stays as it is.
+    pub async fn refresh(&self, patience: Duration) {
+        // Whoever gives up has lost nothing: views come by themselves as well.
+        let _ = timeout(patience, self.confirm()).await;
+    }
+
+    /// Fetches the view of a node that works under a newer epoch.
+    async fn fetch(&self, sighting: Sighting) {
+        if self.local.view().epoch() < sighting.epoch {
+            self.ask_at(&sighting.peer_address).await;
+        }
+    }
+
+    /// Asks the nodes of group 0 for a newer view, until its leader has been among them.
+    async fn confirm(&self) {
+        let Some(view) = self.local.view().load() else { return };
+        let leader = self.router.known_leader(GroupId::CLUSTER);
+        if leader == Some(self.local.id()) {
+            self.local.view().note_verified();
+            return;
+        }
+        let members = view.state.group0.iter().map(|member| member.node);
+        let others = members.filter(|node| Some(*node) != leader && *node != self.local.id());
+        for node in leader.into_iter().chain(others) {
+            if self.ask(node, view.state.revision).await {
+                return;
+            }
+        }
+    }
+
+    /// At the start: whoever was given up meanwhile learns it before it can have a part in anything.
+    async fn ask_all(&self) {
+        let Some(view) = self.local.view().load() else { return };
+        let others = view.state.nodes.keys().filter(|node| **node != self.local.id());
+        join_all(others.map(|node| self.ask(*node, view.state.revision))).await;
+    }
+
+    /// Asks one node after the other, whoever leads group 0: where the cluster was recovered without this node, only those
+    /// who took part in that know it.
+    async fn ask_in_turn(&self, turn: usize) {
+        let Some(view) = self.local.view().load() else { return };
+        let others = view.state.nodes.keys().filter(|node| **node != self.local.id());
+        let others: Vec<NodeId> = others.copied().collect();
+        if let Some(node) = others.get(turn % others.len().max(1)) {
+            self.ask(*node, view.state.revision).await;
+        }
+    }
+
+    /// Asks all seeds, and returns who has answered. They may be nodes that have moved, unknown to this node's directory.
+    pub async fn ask_seeds(&self) -> BTreeSet<NodeId> {
+        // The first view comes with the founding, or with the registration.
+        if self.local.view().load().is_none() {
+            return BTreeSet::new();
+        }
+        join_all(self.other_seeds().map(|seed| self.ask_at(seed)))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
+    /// Asks one seed after the other while a node is missing: it may have recovered the cluster at another address.
+    async fn ask_seed_in_turn(&self, turn: usize) {
+        let Some(view) = self.local.view().load() else { return };
+        let is_one_missing = !self.peers.troubles().is_empty()
+            || view.state.nodes.values().any(|node| node.health != Health::Up);
+        let seeds: Vec<_> = self.other_seeds().collect();
+        if is_one_missing && let Some(seed) = seeds.get(turn % seeds.len().max(1)) {
+            self.ask_at(seed).await;
+        }
+    }
+
+    fn other_seeds(&self) -> impl Iterator<Item = &String> {
+        self.seeds.iter().filter(|seed| **seed != self.local.registration().peer_address)
+    }
+
+    /// Asks whoever listens at an address, once this node has a cluster; returns who that is.
+    async fn ask_at(&self, address: &str) -> Option<NodeId> {
+        self.local.cluster()?;
+        let request = PeerRequest::FetchView { newer_than: self.local.view().revision() };
+        let answer = self.peers.call_address(address, request, Instant::now() + ASK_TIMEOUT).await;
+        let (node, answer) = answer
+            .inspect_err(|error| tracing::debug!(%error, "cannot fetch a newer view"))
+            .ok()?;
+        if let PeerAnswer::View { newer: Some(state), confirmed: _ } = answer {
+            self.adopt(node, *state).await;
+        }
+        Some(node)
+    }
+
+    /// Asks one node; returns whether it knows what is newest.
+    async fn ask(&self, node: NodeId, known: Revision) -> bool {
+        let request = PeerRequest::FetchView { newer_than: known };
+        let deadline = Instant::now() + ASK_TIMEOUT;
+        match self.peers.call(node, request, deadline).await {
+            Ok(PeerAnswer::View { newer, confirmed }) => {
+                match newer {
+                    Some(state) => self.adopt(node, *state).await,
+                    None if confirmed => self.local.view().note_verified(),
+                    None => {}
+                }
+                confirmed
+            }
+            Ok(_) => false,
+            Err(error) => {
+                let node = self.local.view().name_of(node);
+                tracing::debug!(%node, %error, "cannot confirm the view");
+                false
+            }
+        }
+    }
+
+    /// Has the core take a view, if it is this cluster's, and waits until it or a later one is in force.
+    async fn adopt(&self, from: NodeId, state: ClusterState) {
+        if Some(state.cluster) == self.local.cluster() {
+            let revision = state.revision;
+            let messages = vec![PeerMessage::View(Arc::new(state))];
+            self.core.deliver(Event::Peer { from, messages }).await;
+            let adopted = self.local.view().wait_until(|view| view.state.revision >= revision);
+            // The core may have refused it.
+            let _ = timeout(ASK_TIMEOUT, adopted).await;
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! What the HTTP and Redis frontends share: accepting connections, tokens, limits and quotas.
+
+pub(crate) mod accept;
+pub(crate) mod auth;
+pub mod limits;
+pub(crate) mod quotas;
+pub(crate) mod reading;
+pub mod rejection;
+pub mod state;

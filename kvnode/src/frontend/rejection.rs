@@ -1,0 +1,127 @@
+//! The problem codes of errors that both frontends can meet.
+
+use std::ops::Deref;
+
+use kvapi::problem::{Outcome, Retry};
+use kvapi::{Problem, ProblemCode};
+
+use super::reading::BodyError;
+use crate::rpc::error::RequestError;
+use crate::status;
+use crate::status::plans;
+use crate::view::View;
+
+/// A refused call. Boxed, since a problem has many fields and refusals are the rare case.
+#[derive(Clone, Debug)]
+pub struct Refusal(Box<Problem>);
+
+impl Refusal {
+    /// The problem.
+    #[must_use]
+    pub fn into_problem(self) -> Problem {
+        *self.0
+    }
+}
+
+impl From<Problem> for Refusal {
+    fn from(problem: Problem) -> Self {
+        Self(Box::new(problem))
+    }
+}
+
+impl Deref for Refusal {
+    type Target = Problem;
+
+    fn deref(&self) -> &Problem {
+        &self.0
+    }
+}
+
+/// A refusal with its code's defaults.
+#[must_use]
+pub fn refuse(code: ProblemCode, detail: impl Into<String>) -> Refusal {
+    Problem::new(code, detail).into()
+}
+
+/// For every call that needs a cluster before there is one.
+#[must_use]
+pub fn not_initialised() -> Refusal {
+    let problem = Problem::new(
+        ProblemCode::ClusterNotInitialised,
+        "the cluster is not initialised: run `kvctl init`",
+    );
+    problem.with_hint("kvctl init").into()
+}
+
+/// Maps the errors of data requests. The view puts names and addresses to the nodes.
+#[must_use]
+pub fn of_request(error: RequestError, view: Option<&View>) -> Refusal {
+    let detail = error.to_string();
+    let problem = |code| Problem::new(code, detail.clone());
+    Refusal::from(match error {
+        RequestError::NotInitialised => return not_initialised(),
+        RequestError::NotLeader { partition, leader, owners, epoch } => {
+            let leader = leader.and_then(|node| status::leader(view?, node));
+            let owners = view.map(|view| status::owners(view, owners)).unwrap_or_default();
+            problem(ProblemCode::NotLeader)
+                .with_partition(partition)
+                .with_leader(leader, owners)
+                .with_epoch(epoch)
+        }
+        RequestError::NoLeader { partition } => {
+            problem(ProblemCode::NoLeader).with_partition(partition).with_hint("kvctl status")
+        }
+        RequestError::NoClusterLeader => {
+            let voters = view.map(plans::managers).unwrap_or_default();
+            let detail = format!("{detail}{voters}");
+            Problem::new(ProblemCode::NoLeader, detail).with_hint("kvctl status")
+        }
+        RequestError::Overloaded | RequestError::Throttled(_) => problem(ProblemCode::Overloaded),
+        RequestError::OutcomeUnknown => problem(ProblemCode::OutcomeUnknown),
+        RequestError::KeyLength { bytes: 0 } => problem(ProblemCode::EmptyKey),
+        RequestError::KeyLength { bytes: _ } => problem(ProblemCode::KeyTooLong),
+        RequestError::ValueTooLarge { bytes: _, bytes_max: _ } | RequestError::BatchTooLarge => {
+            problem(ProblemCode::ValueTooLarge)
+        }
+        RequestError::RateLimited(_) => {
+            problem(ProblemCode::RateLimited).with_hint("kvctl limit ls")
+        }
+        RequestError::ContentTypeTooLong { bytes: _ } => problem(ProblemCode::MalformedRequest),
+        RequestError::DiskFull => problem(ProblemCode::DiskFull).with_hint("kvctl status"),
+        RequestError::ReadOnly { until_ms: _ } => {
+            problem(ProblemCode::ReadOnly).with_hint("kvctl read-only off")
+        }
+        RequestError::Storage { reason: _ } => {
+            problem(ProblemCode::Internal).with_outcome(Outcome::NotApplied, Retry::Safe)
+        }
+        RequestError::ShuttingDown => problem(ProblemCode::ShuttingDown),
+    })
+}
+
+/// Maps the errors of reading a body.
+#[must_use]
+pub fn of_body(error: BodyError) -> Refusal {
+    let code = match error {
+        BodyError::TooLarge { bytes_max: _ } => ProblemCode::ValueTooLarge,
+        BodyError::Overloaded => ProblemCode::Overloaded,
+        BodyError::TooSlow => ProblemCode::RequestTimeout,
+        BodyError::Broken => ProblemCode::MalformedRequest,
+    };
+    refuse(code, error.to_string())
+}
+
+/// The refusal of a request for which there is no memory.
+#[must_use]
+pub fn too_many() -> Refusal {
+    let detail = "the response buffer is full (response_buffer_bytes): retry later";
+    refuse(ProblemCode::Overloaded, detail)
+}
+
+/// An error with its sources, in one line.
+#[must_use]
+pub fn chain(error: &dyn std::error::Error) -> String {
+    match error.source() {
+        Some(source) => format!("{error}: {}", chain(source)),
+        None => error.to_string(),
+    }
+}

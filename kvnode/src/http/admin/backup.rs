@@ -1,0 +1,147 @@
+//! `/v1/admin/contents`: whole partitions for backups, and records that come back from them.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
+use backup::Piece;
+use bytes::Bytes;
+use futures_util::stream;
+use http::StatusCode;
+use http::header::{CONTENT_TYPE, HeaderValue};
+use kvapi::ProblemCode;
+use kvapi::contents::{
+    CONTENTS_PATH, ContentsParams, PartitionHead, RESTORE_BYTES_MAX, RestoreParams,
+};
+use kvapi::headers::CONTENT_TYPE_DEFAULT;
+use kvcore::partition::Restored;
+use kvcore::{Level, Version};
+
+use crate::frontend::rejection::{Refusal, not_initialised, of_body, of_request, refuse};
+use crate::http::kv::key_params::Binary;
+use crate::http::server::app::App;
+use crate::http::server::body::read;
+use crate::http::server::extract::{Deadline, Params};
+use crate::http::server::watchdog::OpenRequest;
+use crate::router::contents::ContentsWanted;
+
+/// Bytes that are read in a second for one partition, unless the caller says otherwise.
+const BYTES_PER_SECOND: u64 = 64 << 20;
+/// With less, the longest records would take minutes.
+const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
+
+/// Read a consistent snapshot of a partition from this node's replica.
+///
+/// The first line is a `PartitionHead`. The records follow in the backup format, then their count and digest. Requires
+/// read access to all keys.
+#[utoipa::path(
+    get,
+    path = CONTENTS_PATH,
+    params(ContentsParams),
+    responses((status = 200, description = "The contents of the partition", content_type = CONTENT_TYPE_DEFAULT, body = Binary))
+)]
+pub async fn contents(
+    State(app): State<Arc<App>>,
+    Deadline(deadline): Deadline,
+    Params(params): Params<ContentsParams>,
+    extensions: http::Extensions,
+) -> Result<Response, Refusal> {
+    let view = app.admin().view().ok_or_else(not_initialised)?;
+    let partition = params.partition;
+    if partition.as_usize() >= view.ring.partition_bits().partitions().count() {
+        let detail = format!("partition {partition} does not exist");
+        return Err(refuse(ProblemCode::NoSuchPartition, detail));
+    }
+    let wanted = ContentsWanted {
+        partition,
+        is_newest: !params.stale,
+        is_digest: params.digest,
+        alive_at_ms: params.alive_at_ms,
+        bytes_per_second: params
+            .bytes_per_second
+            .unwrap_or(BYTES_PER_SECOND)
+            .max(BYTES_PER_SECOND_MIN),
+    };
+    let contents = app.admin().contents(wanted, deadline).await;
+    let contents = contents.map_err(|error| of_request(error, Some(&view)))?;
+    let head = PartitionHead {
+        cluster: view.state.cluster.to_string(),
+        node: app.admin().node_name().to_string(),
+        index: contents.index.get(),
+        version: contents.version.get(),
+        clock_ms: contents.clock_ms,
+    };
+    let mut line = serde_json::to_vec(&head).expect("it has only strings and numbers");
+    line.push(b'\n');
+    // The request is under way as long as its answer goes on.
+    let open = extensions.get::<Arc<OpenRequest>>().cloned();
+    let rest = (Some(Bytes::from(line)), contents.pieces, open);
+    let pieces = stream::unfold(rest, async |(first, mut pieces, open)| {
+        let piece = match first {
+            Some(line) => line,
+            None => pieces.recv().await?,
+        };
+        Some((Ok::<_, Infallible>(piece), (None, pieces, open)))
+    });
+    let kind = HeaderValue::from_static(CONTENT_TYPE_DEFAULT);
+    Ok(([(CONTENT_TYPE, kind)], Body::from_stream(pieces)).into_response())
+}
+
+/// Restore records from a backup.
+///
+/// The body has the record format that `GET` returns. The records get new versions. A request without records only
+/// raises the version counters. The request is safe to retry.
+#[utoipa::path(
+    put,
+    path = CONTENTS_PATH,
+    params(RestoreParams),
+    request_body(content = Binary, content_type = CONTENT_TYPE_DEFAULT),
+    responses((status = 204, description = "The records are stored"))
+)]
+pub async fn restore(
+    State(app): State<Arc<App>>,
+    Deadline(deadline): Deadline,
+    Params(RestoreParams { above }): Params<RestoreParams>,
+    request: Request,
+) -> Result<StatusCode, Refusal> {
+    app.require_level(Level::FIFTH, "restoring a backup")?;
+    if Version(above) > Version::RAISED_MAX {
+        let detail = format!("`above` must be at most {}", Version::RAISED_MAX);
+        return Err(refuse(ProblemCode::MalformedRequest, detail));
+    }
+    let (head, mut body) = request.into_parts();
+    let quota = &app.quotas_of(&head.extensions).bodies;
+    let whole = read(&mut body, RESTORE_BYTES_MAX, quota, app.limits()).await.map_err(of_body)?;
+    let records = records_of(whole.bytes.clone()).ok_or_else(|| {
+        refuse(
+            ProblemCode::MalformedRequest,
+            "invalid body: expected backup records and their trailer, as `GET` returns them",
+        )
+    })?;
+    crate::http::kv::claims::require(&app, &head.headers, deadline).await?;
+    let restored = app.admin().restore(Version(above), records, deadline).await;
+    restored.map_err(|error| of_request(error, app.admin().view().as_deref()))?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// The records of a body; none if it is not what it should be.
+fn records_of(mut bytes: Bytes) -> Option<Vec<Restored>> {
+    let (mut records, mut digest) = (Vec::new(), backup::ContentDigest::default());
+    loop {
+        match Piece::take(&mut bytes).ok()?? {
+            Piece::End(end) => return (end == digest && bytes.is_empty()).then_some(records),
+            Piece::Item(item) => {
+                digest.add(item.as_bytes());
+                let content = item.content()?;
+                records.push(Restored {
+                    key: Bytes::copy_from_slice(item.key()),
+                    value: item.shared_value()?,
+                    content_type: content.content_type.map(str::to_owned),
+                    expires_at_ms: content.expires_at_ms,
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! The calls of operators under `/v1/admin`: what a node and a cluster say of themselves, foundings, and
+//! leaderships.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::extract::State;
+use kvapi::admin::{
+    ClusterStatus, INIT_PATH, InitAnswer, InitRequest, NODE_PATH, NodeInfo, PARTITIONS_PATH,
+    PartitionReport, RING_HISTORY_PATH, RingHistory, STATUS_PATH, TRANSFER_PATH, TransferAnswer,
+    TransferRequest,
+};
+use kvapi::{Problem, ProblemCode};
+use kvcore::Level;
+use kvcore::decisions::bootstrap::FoundingOptions;
+use kvcore::decisions::bootstrap::FoundingStart;
+use kvcore::report::Reports;
+use placement::{PartitionBits, ReplicationFactor};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use crate::control::commands::not_upgraded;
+use crate::frontend::rejection::{Refusal, not_initialised, refuse};
+use crate::http::server::app::App;
+use crate::http::server::extract::{Deadline, Json, NoParams, Params};
+use crate::http::server::problem::{of_init, of_transfer};
+use crate::service::AdminService;
+use crate::status;
+use crate::status::partitions::partitions as describe_partitions;
+use crate::view::View;
+
+/// Time for other nodes to say how they are: all a node costs that hangs. One that is gone costs nothing.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Most nodes that found a cluster together; more join afterwards.
+const FOUNDERS_MAX: usize = 1024;
+
+/// Parameters of calls that can tell of replicas one by one.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct ReplicasParams {
+    /// Include details of each replica.
+    #[serde(default)]
+    replicas: bool,
+}
+
+/// Get the status of this node.
+#[utoipa::path(
+    get,
+    path = NODE_PATH,
+    params(ReplicasParams),
+    responses((status = 200, description = "The node's status", body = NodeInfo))
+)]
+pub async fn node(
+    State(app): State<Arc<App>>,
+    Params(params): Params<ReplicasParams>,
+) -> Json<NodeInfo> {
+    Json(app.admin().node_info(params.replicas).await)
+}
+
+/// Get the status of the cluster and of every node that responds.
+#[utoipa::path(
+    get,
+    path = STATUS_PATH,
+    params(ReplicasParams),
+    responses((status = 200, description = "The cluster status", body = ClusterStatus))
+)]
+pub async fn status(
+    State(app): State<Arc<App>>,
+    Params(params): Params<ReplicasParams>,
+) -> Result<Json<ClusterStatus>, Refusal> {
+    let service = app.admin();
+    let deadline = Instant::now() + REPORT_TIMEOUT;
+    let (view, reports) = tokio::join!(service.newest_view(), service.reports(true, deadline));
+    let view = view.ok_or_else(not_initialised)?;
+    Ok(Json(status_of(service, &view, &reports, params.replicas).await))
+}
+
+/// The cluster's status by what nodes report. If it is not upgraded, they are asked what they support.
+pub async fn status_of(
+    service: &dyn AdminService,
+    view: &View,
+    reports: &Reports,
+    with_replicas: bool,
+) -> ClusterStatus {
+    let mut status = status::status(view, service.view_age(), reports, with_replicas);
+    if view.state.level < Level::NEWEST {
+        let levels = service.supported_levels(Instant::now() + REPORT_TIMEOUT).await;
+        status::add_upgrade(&mut status, view, &not_upgraded(&view.state, &levels));
+    }
+    status
+}
+
+/// Get the history of published rings.
+#[utoipa::path(
+    get,
+    path = RING_HISTORY_PATH,
+    responses((status = 200, description = "The rings, oldest first", body = RingHistory))
+)]
+pub async fn ring_history(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+) -> Result<Json<RingHistory>, Refusal> {
+    let view = app.admin().newest_view().await.ok_or_else(not_initialised)?;
+    Ok(Json(status::ring_history(&view)))
+}
+
+/// Parameters of `GET /v1/admin/partitions`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct PartitionsParams {
+    /// Include followers.
+    #[serde(default)]
+    replicas: bool,
+    /// Query all nodes, and include those that respond within one second.
+    #[serde(default)]
+    cluster: bool,
+}
+
+/// Get the size and load of the partitions that this node leads.
+#[utoipa::path(
+    get,
+    path = PARTITIONS_PATH,
+    params(PartitionsParams),
+    responses((status = 200, description = "One entry per replica", body = PartitionReport))
+)]
+pub async fn partitions(
+    State(app): State<Arc<App>>,
+    Params(PartitionsParams { replicas, cluster }): Params<PartitionsParams>,
+) -> Result<Json<PartitionReport>, Refusal> {
+    let view = app.admin().view().ok_or_else(not_initialised)?;
+    let reports = app.admin().reports(cluster, Instant::now() + REPORT_TIMEOUT).await;
+    Ok(Json(describe_partitions(&view, &reports, replicas, cluster)))
+}
+
+/// Bootstrap the cluster.
+#[utoipa::path(
+    post,
+    path = INIT_PATH,
+    request_body = InitRequest,
+    responses((status = 200, description = "The cluster is bootstrapped", body = InitAnswer))
+)]
+pub async fn init(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Json(request): Json<InitRequest>,
+) -> Result<Json<InitAnswer>, Refusal> {
+    let options = founding_options(&request)?;
+    let founded = app.admin().init(request.founders, options).await.map_err(of_init)?;
+    match founded.start {
+        FoundingStart::Fresh | FoundingStart::Resumed => Ok(Json(status::founded(&founded))),
+        FoundingStart::Complete => {
+            let detail = format!("cluster {} is already initialised", founded.cluster);
+            let problem = Problem::new(ProblemCode::AlreadyInitialised, detail);
+            Err(problem.with_hint("kvctl status").into())
+        }
+    }
+}
+
+/// Transfer the leadership of a partition.
+#[utoipa::path(
+    post,
+    path = TRANSFER_PATH,
+    request_body = TransferRequest,
+    responses((status = 200, description = "The node is now the leader", body = TransferAnswer))
+)]
+pub async fn transfer(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    Json(TransferRequest { partition, to }): Json<TransferRequest>,
+) -> Result<Json<TransferAnswer>, Refusal> {
+    let moved = app.admin().transfer(partition, to.clone(), deadline).await;
+    moved.map_err(|error| of_transfer(error, app.admin().view().as_deref()))?;
+    Ok(Json(TransferAnswer { partition, leader: to }))
+}
+
+fn founding_options(request: &InitRequest) -> Result<FoundingOptions, Refusal> {
+    let malformed = |detail: String| refuse(ProblemCode::MalformedRequest, detail);
+    if request.founders.is_empty() || request.founders.len() > FOUNDERS_MAX {
+        return Err(malformed(format!("`founders` must list 1 to {FOUNDERS_MAX} peer addresses")));
+    }
+    let partition_bits = PartitionBits::from_count(request.partitions)
+        .map_err(|error| malformed(format!("`partitions`: {error}")))?;
+    let replication_factor = ReplicationFactor::new(request.replication_factor)
+        .map_err(|error| malformed(format!("`replication_factor`: {error}")))?;
+    Ok(FoundingOptions {
+        partition_bits,
+        replication_factor,
+        vnodes_per_node: request.vnodes_per_node,
+        policy: request.policy,
+    })
+}

@@ -1,0 +1,68 @@
+//! The call that tells which keys are read and written most.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::extract::State;
+use bytes::Bytes;
+use kvapi::hot_keys::{HOT_KEYS_PATH, HotKey, HotKeys};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use crate::frontend::rejection::{Refusal, not_initialised};
+use crate::http::server::app::App;
+use crate::http::server::extract::{Json, Params};
+use crate::http::server::values::text_or_base64;
+use crate::observability::hot_keys::{HottestKeys, Ranking, Rate, add_up};
+
+/// Time for other nodes to tell.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// Keys of each kind that are told of at most.
+const LIMIT_MAX: usize = 100;
+
+/// Parameters of `GET /v1/admin/hot-keys`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct HotKeysParams {
+    /// Number of keys of each kind. Values above 100 are treated as 100.
+    #[serde(default = "ten")]
+    #[param(value_type = u64)]
+    limit: usize,
+}
+
+fn ten() -> usize {
+    10
+}
+
+/// Get the most frequently read and written keys.
+#[utoipa::path(
+    get,
+    path = HOT_KEYS_PATH,
+    params(HotKeysParams),
+    responses((status = 200, description = "The hottest keys of roughly the last minute", body = HotKeys))
+)]
+pub async fn hot_keys(
+    State(app): State<Arc<App>>,
+    Params(HotKeysParams { limit }): Params<HotKeysParams>,
+) -> Result<Json<HotKeys>, Refusal> {
+    let service = app.admin();
+    let view = service.view().ok_or_else(not_initialised)?;
+    let nodes = service.hot_keys(true, Instant::now() + TIMEOUT).await;
+    let told = |ranking: fn(&HottestKeys) -> &Ranking| {
+        let keys = add_up(nodes.values(), ranking, limit.min(LIMIT_MAX));
+        let describe = |(key, rate): (Bytes, Rate)| {
+            let partition = view.ring.partition_of(&key);
+            let (key, key_b64) = text_or_base64(&key);
+            HotKey { key, key_b64, partition, per_second: rate.least, at_most: rate.most }
+        };
+        keys.into_iter().map(describe).collect()
+    };
+    let silent = view.state.nodes.iter().filter(|(node, _)| !nodes.contains_key(node));
+    Ok(Json(HotKeys {
+        reads: told(|node| &node.reads),
+        writes: told(|node| &node.writes),
+        bytes: told(|node| &node.bytes),
+        silent: silent.map(|(_, record)| record.registration.name.to_string()).collect(),
+    }))
+}

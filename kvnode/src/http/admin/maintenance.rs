@@ -1,0 +1,82 @@
+//! The calls of operators for maintenance and upgrades, over [`crate::control::commands`].
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use kvapi::upkeep::{
+    FINISH_UPGRADE_PATH, FinishUpgradeAnswer, FinishUpgradeRequest, MAINTENANCE_PATH,
+    MaintenanceAnswer, MaintenanceRequest, READ_ONLY_PATH, ReadOnlyAnswer, ReadOnlyRequest,
+};
+use kvapi::{Outcome, Retry};
+use kvcore::{Level, Version};
+
+use crate::control::commands;
+use crate::frontend::rejection::{Refusal, of_request};
+use crate::http::server::app::App;
+use crate::http::server::extract::{Deadline, Json, NoParams, Params};
+
+/// Turn maintenance mode on or off for a node.
+///
+/// When turning it on, the request returns once the node has transferred every leadership that another node can take.
+#[utoipa::path(
+    post,
+    path = MAINTENANCE_PATH,
+    request_body = MaintenanceRequest,
+    responses((status = 200, description = "Maintenance mode was updated", body = MaintenanceAnswer))
+)]
+pub async fn maintain(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    Json(MaintenanceRequest { node, on }): Json<MaintenanceRequest>,
+) -> Result<Json<MaintenanceAnswer>, Refusal> {
+    let leaders = commands::set_maintenance(app.admin(), &node, on, deadline).await;
+    Ok(Json(MaintenanceAnswer { leaders: leaders.map_err(|error| app.refused(error))? }))
+}
+
+/// Turn read-only mode on or off.
+///
+/// Returns once the change applies to all partitions. In read-only mode, writes are rejected with the code `read-only`.
+/// The request is safe to retry.
+#[utoipa::path(
+    post,
+    path = READ_ONLY_PATH,
+    request_body = ReadOnlyRequest,
+    responses((status = 200, description = "Read-only mode was updated", body = ReadOnlyAnswer))
+)]
+pub async fn set_read_only(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    Json(ReadOnlyRequest { on, for_ms }): Json<ReadOnlyRequest>,
+) -> Result<Json<ReadOnlyAnswer>, Refusal> {
+    app.require_level(Level::FIFTH, "making a cluster read-only")?;
+    let millis = if on { for_ms.unwrap_or(u64::MAX) } else { 0 };
+    let set = app.admin().set_read_only(millis, deadline).await;
+    let versions = set.map_err(|error| {
+        let mut problem = of_request(error, app.admin().view().as_deref()).into_problem();
+        problem.detail.push_str(
+            "; the change may have been applied to other partitions: retry it or revert it",
+        );
+        Refusal::from(problem.with_outcome(Outcome::Unknown, Retry::Safe))
+    })?;
+    Ok(Json(ReadOnlyAnswer { versions: versions.into_iter().map(Version::get).collect() }))
+}
+
+/// Finish an upgrade: activate the highest feature level that every node supports.
+#[utoipa::path(
+    post,
+    path = FINISH_UPGRADE_PATH,
+    request_body = FinishUpgradeRequest,
+    responses((status = 200, description = "The upgrade is finished", body = FinishUpgradeAnswer))
+)]
+pub async fn finish_upgrade(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    Json(FinishUpgradeRequest {}): Json<FinishUpgradeRequest>,
+) -> Result<Json<FinishUpgradeAnswer>, Refusal> {
+    let raised = commands::finish_upgrade(app.admin(), deadline).await;
+    let (before, now) = raised.map_err(|error| app.refused(error))?;
+    Ok(Json(FinishUpgradeAnswer { before: before.get(), feature_level: now.get() }))
+}

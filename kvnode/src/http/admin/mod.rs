@@ -1,0 +1,14 @@
+//! The API for operators, the probes and the web page.
+
+pub(crate) mod backup;
+pub(crate) mod cluster;
+pub(crate) mod compaction;
+pub(crate) mod hot_keys;
+pub(crate) mod maintenance;
+pub(crate) mod plans;
+pub(crate) mod probes;
+pub(crate) mod rate_limits;
+pub(crate) mod recovery;
+pub(crate) mod scrub;
+pub(crate) mod tokens;
+pub(crate) mod ui;

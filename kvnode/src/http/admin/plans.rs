@@ -1,0 +1,256 @@
+//! The calls of operators about plans, moves and settings, over [`crate::control::commands`].
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::extract::State;
+use kvapi::ProblemCode;
+use kvapi::plans::{
+    ApplyRequest, ClearRequest, ClusterSettings, Done, DraftAnswer, MIGRATIONS_PATH, Migrations,
+    ORDER_PATH, PLAN_APPLY_PATH, PLAN_CLEAR_PATH, PLAN_PATH, PLAN_STAGE_PATH, PlanActionRequest,
+    PlanAnswer, REMOVE_NODE_PATH, RemoveNodeRequest, SETTINGS_PATH, SettingsRequest, StageRequest,
+    WHY_PATH, WhyAnswer,
+};
+use kvcore::cluster::{ClusterRefusal, SettingsChange};
+use migration::PlanId;
+use placement::PartitionId;
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use crate::control::commands;
+use crate::control::commands::CommandError;
+use crate::frontend::rejection::{Refusal, refuse};
+use crate::http::server::app::App;
+use crate::http::server::extract::{Deadline, EmptyJson, Json, NoParams, Params};
+use crate::http::server::problem::of_order;
+use crate::status::{plans as describe, preview};
+
+/// The longest grace. Whoever wants more has most likely mistaken the unit.
+const GRACE_MS_MAX: u64 = 100 * 365 * 24 * 3_600_000;
+
+type Reply<T> = Result<Json<T>, Refusal>;
+
+impl App {
+    /// Why an order was refused, with nodes by their names.
+    pub(crate) fn refused(&self, error: impl Into<CommandError>) -> Refusal {
+        of_order(&error.into(), self.service().view().as_deref())
+    }
+}
+
+/// Get the staged changes and the resulting plan, or the rule that they violate.
+#[utoipa::path(
+    get,
+    path = PLAN_PATH,
+    responses((status = 200, description = "The staged changes and the resulting plan", body = DraftAnswer))
+)]
+pub async fn draft(State(app): State<Arc<App>>, _: Params<NoParams>) -> Reply<DraftAnswer> {
+    let draft = commands::draft(app.admin()).await.map_err(|error| app.refused(error))?;
+    Ok(Json(preview::draft(&draft)))
+}
+
+/// Stage changes. They are validated together with the changes that are already staged.
+#[utoipa::path(
+    post,
+    path = PLAN_STAGE_PATH,
+    request_body = StageRequest,
+    responses((status = 200, description = "The staged changes and the resulting plan", body = DraftAnswer))
+)]
+pub async fn stage(
+    State(app): State<Arc<App>>,
+    none: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    Json(request): Json<StageRequest>,
+) -> Reply<DraftAnswer> {
+    if request.changes.is_empty() {
+        return Err(refuse(ProblemCode::MalformedRequest, "`changes` must not be empty"));
+    }
+    let staged = commands::stage(app.admin(), &request.changes, deadline).await;
+    staged.map_err(|error| app.refused(error))?;
+    draft(State(app), none).await
+}
+
+/// Clear the staged changes.
+#[utoipa::path(
+    post,
+    path = PLAN_CLEAR_PATH,
+    request_body = ClearRequest,
+    responses((status = 200, description = "The staged changes are cleared", body = Done))
+)]
+pub async fn clear(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    _: EmptyJson,
+) -> Reply<Done> {
+    commands::clear(app.admin(), deadline).await.map_err(|error| app.refused(error))?;
+    Ok(Json(Done {}))
+}
+
+/// Apply the staged changes if the epoch and digest still match the reviewed plan.
+#[utoipa::path(
+    post,
+    path = PLAN_APPLY_PATH,
+    request_body = ApplyRequest,
+    responses((status = 200, description = "The plan has started", body = PlanAnswer))
+)]
+pub async fn apply(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    Json(ApplyRequest { base_epoch, digest }): Json<ApplyRequest>,
+) -> Reply<PlanAnswer> {
+    let plan = commands::apply(app.admin(), base_epoch, &digest, deadline).await;
+    Ok(Json(PlanAnswer { plan: plan.map_err(|error| app.refused(error))?.get() }))
+}
+
+/// Remove a node that is not in the ring, immediately and permanently.
+#[utoipa::path(
+    post,
+    path = REMOVE_NODE_PATH,
+    request_body = RemoveNodeRequest,
+    responses((status = 200, description = "The node is removed", body = Done))
+)]
+pub async fn remove_node(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    Json(RemoveNodeRequest { node }): Json<RemoveNodeRequest>,
+) -> Reply<Done> {
+    let given_up = commands::give_up(app.admin(), &node, deadline).await;
+    given_up.map_err(|error| app.refused(error))?;
+    Ok(Json(Done {}))
+}
+
+/// List the plans and their moves, newest first.
+#[utoipa::path(
+    get,
+    path = MIGRATIONS_PATH,
+    responses((status = 200, description = "The plans", body = Migrations))
+)]
+pub async fn migrations(State(app): State<Arc<App>>, _: Params<NoParams>) -> Reply<Migrations> {
+    // Without a leader of group 0 the answer is what is known here.
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
+    Ok(Json(describe::migrations(&view)))
+}
+
+/// Parameters of `GET /v1/admin/migrations/why`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct WhyParams {
+    /// Plan ID. Defaults to the latest plan, or to all plans if `partition` is set.
+    plan: Option<u64>,
+    /// Only the moves of this partition.
+    partition: Option<u32>,
+}
+
+/// Explain what a plan or a partition's moves are waiting for, and suggest a command.
+#[utoipa::path(
+    get,
+    path = WHY_PATH,
+    params(WhyParams),
+    responses((status = 200, description = "What the plan or its moves are waiting for", body = WhyAnswer))
+)]
+pub async fn why(
+    State(app): State<Arc<App>>,
+    Params(WhyParams { plan, partition }): Params<WhyParams>,
+) -> Reply<WhyAnswer> {
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
+    // Whether a node is down, or only cut off from others, nodes know themselves.
+    let reports = app.admin().reports(true, Instant::now() + commands::REPORT_TIMEOUT).await;
+    let plan = plan.map(PlanId);
+    if let Some(plan) = plan.filter(|id| view.state.plan(*id).is_none()) {
+        return Err(app.refused(ClusterRefusal::NoSuchPlan { plan }));
+    }
+    let Some(partition) = partition else {
+        let plan = plan.and_then(|id| view.state.plan(id)).or_else(|| view.state.current_plan());
+        let plan = plan.ok_or_else(|| app.refused(CommandError::NoPlan))?;
+        return Ok(Json(describe::why_plan(&view, plan, &reports)));
+    };
+    if partition >= view.state.ring.partition_bits().count() {
+        let detail = format!("partition {partition} does not exist");
+        return Err(refuse(ProblemCode::NoSuchPartition, detail));
+    }
+    Ok(Json(describe::why_partition(&view, PartitionId::new(partition), plan, &reports)))
+}
+
+/// Pause, resume, cancel or roll back a plan, or end its grace period.
+#[utoipa::path(
+    post,
+    path = ORDER_PATH,
+    request_body = PlanActionRequest,
+    responses((status = 200, description = "The command was accepted", body = PlanAnswer))
+)]
+pub async fn act(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    Json(PlanActionRequest { order, plan }): Json<PlanActionRequest>,
+) -> Reply<PlanAnswer> {
+    let plan = commands::act(app.admin(), order, plan.map(PlanId), deadline).await;
+    Ok(Json(PlanAnswer { plan: plan.map_err(|error| app.refused(error))?.get() }))
+}
+
+/// Get the cluster settings.
+#[utoipa::path(
+    get,
+    path = SETTINGS_PATH,
+    responses((status = 200, description = "The settings", body = ClusterSettings))
+)]
+pub async fn settings(State(app): State<Arc<App>>, _: Params<NoParams>) -> Reply<ClusterSettings> {
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
+    Ok(Json(describe::settings(&view.state.settings)))
+}
+
+/// Update the cluster settings. Omitted settings are unchanged.
+#[utoipa::path(
+    post,
+    path = SETTINGS_PATH,
+    request_body = SettingsRequest,
+    responses((status = 200, description = "The settings", body = ClusterSettings))
+)]
+pub async fn configure(
+    State(app): State<Arc<App>>,
+    none: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    Json(request): Json<SettingsRequest>,
+) -> Reply<ClusterSettings> {
+    if request.moves_per_node == Some(0) {
+        let detail = "`moves_per_node` must be at least 1; to pause transfers, set \
+            `copy_bytes_per_second` to 0";
+        return Err(refuse(ProblemCode::MalformedRequest, detail));
+    }
+    if request.grace_ms.is_some_and(|grace_ms| grace_ms > GRACE_MS_MAX) {
+        return Err(refuse(ProblemCode::MalformedRequest, "`grace_ms` must be at most 100 years"));
+    }
+    let SettingsRequest {
+        copy_bytes_per_second,
+        moves_per_node,
+        grace_ms,
+        repair_after_ms,
+        membership_voters: group0_voters,
+        scrub_every_ms,
+    } = request;
+    if repair_after_ms.is_some_and(|after| (1..1000).contains(&after) || after > GRACE_MS_MAX) {
+        let detail = "`repair_after_ms` must be 0, or between 1 second and 100 years";
+        return Err(refuse(ProblemCode::MalformedRequest, detail));
+    }
+    if group0_voters.is_some_and(|voters| !matches!(voters, 3 | 5)) {
+        return Err(refuse(ProblemCode::MalformedRequest, "`membership_voters` must be 3 or 5"));
+    }
+    if scrub_every_ms.is_some_and(|every| (1..60_000).contains(&every) || every > GRACE_MS_MAX) {
+        let detail = "`scrub_every_ms` must be 0, or between 1 minute and 100 years";
+        return Err(refuse(ProblemCode::MalformedRequest, detail));
+    }
+    let change = SettingsChange {
+        copy_bytes_per_second,
+        moves_per_node,
+        grace_ms,
+        repair_after_ms,
+        group0_voters,
+        scrub_every_ms,
+    };
+    let changed = commands::configure(app.admin(), change, deadline).await;
+    changed.map_err(|error| app.refused(error))?;
+    settings(State(app), none).await
+}

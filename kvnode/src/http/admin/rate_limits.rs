@@ -1,0 +1,67 @@
+//! Limits on how often clients use keys that begin alike.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use kvapi::ProblemCode;
+use kvapi::rate_limits::{RATE_LIMITS_PATH, RateLimit, RateLimits};
+use kvcore::cluster::{self, ClusterCommand, ClusterState};
+
+use crate::control::commands;
+use crate::frontend::rejection::{Refusal, refuse};
+use crate::http::server::app::App;
+use crate::http::server::extract::{Deadline, Json, NoParams, Params};
+use crate::http::server::values::{bytes_of, text_or_base64};
+
+/// Get the rate limits.
+#[utoipa::path(
+    get,
+    path = RATE_LIMITS_PATH,
+    responses((status = 200, description = "All rate limits", body = RateLimits))
+)]
+pub async fn rate_limits(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+) -> Result<Json<RateLimits>, Refusal> {
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
+    Ok(Json(described(&view.state)))
+}
+
+/// Set a cluster-wide rate limit for a key prefix. Omit both rates to remove the limit.
+#[utoipa::path(
+    post,
+    path = RATE_LIMITS_PATH,
+    request_body = RateLimit,
+    responses((status = 200, description = "All rate limits", body = RateLimits))
+)]
+pub async fn set_rate_limit(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    Json(request): Json<RateLimit>,
+) -> Result<Json<RateLimits>, Refusal> {
+    let refused = |detail: String| refuse(ProblemCode::MalformedRequest, detail);
+    let RateLimit { prefix, prefix_b64, reads, writes } = request;
+    let prefix = bytes_of(prefix, prefix_b64, "prefix").map_err(refused)?;
+    let prefix = prefix.ok_or_else(|| refused("`prefix` or `prefix_b64` is missing".to_owned()))?;
+    if prefix.len() > cluster::RateLimit::PREFIX_BYTES_MAX {
+        let longest = cluster::RateLimit::PREFIX_BYTES_MAX;
+        return Err(refused(format!("the prefix of a rate limit must be at most {longest} bytes")));
+    }
+    let limit = cluster::RateLimit { reads, writes };
+    let command = ClusterCommand::SetRateLimit { prefix: prefix.clone(), limit };
+    commands::order(app.admin(), command, deadline).await.map_err(|error| app.refused(error))?;
+    let is_shown =
+        |state: &ClusterState| state.rate_limits.get(&prefix).copied().unwrap_or_default() == limit;
+    commands::shown(app.admin(), is_shown).await;
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
+    Ok(Json(described(&view.state)))
+}
+
+fn described(state: &ClusterState) -> RateLimits {
+    let limits = state.rate_limits.iter().map(|(prefix, limit)| {
+        let (prefix, prefix_b64) = text_or_base64(prefix);
+        RateLimit { prefix, prefix_b64, reads: limit.reads, writes: limit.writes }
+    });
+    RateLimits { limits: limits.collect() }
+}

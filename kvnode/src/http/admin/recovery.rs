@@ -1,0 +1,81 @@
+//! The calls of the last resort, over [`crate::control::recovery`].
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use kvapi::recovery::{
+    PastRecovery, RECOVERY_PATH, RecoveryAnswer, RecoveryPreview, RestartingRecoveryRequest,
+    StuckPartition,
+};
+use kvcore::decisions::recovery::Findings;
+
+use crate::control::recovery;
+use crate::frontend::rejection::Refusal;
+use crate::http::server::app::App;
+use crate::http::server::extract::{Deadline, Json, NoParams, Params};
+use crate::status::plans::name_of;
+use crate::status::words::sorted;
+use crate::view::View;
+
+/// Preview a recovery: list what has lost its majority, and the replicas that it can recover from.
+#[utoipa::path(
+    get,
+    path = RECOVERY_PATH,
+    responses((status = 200, description = "What can be recovered", body = RecoveryPreview))
+)]
+pub async fn preview(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+) -> Result<Json<RecoveryPreview>, Refusal> {
+    let (view, found) =
+        recovery::find(app.admin(), deadline).await.map_err(|error| app.refused(error))?;
+    Ok(Json(describe(&view, &found)))
+}
+
+/// Recover every Raft group that has lost its majority from its most recent surviving replica.
+#[utoipa::path(
+    post,
+    path = RECOVERY_PATH,
+    request_body = RestartingRecoveryRequest,
+    responses((status = 200, description = "The recovery has started", body = RecoveryAnswer))
+)]
+pub async fn recover(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    Json(RestartingRecoveryRequest { gone, restart_empty }): Json<RestartingRecoveryRequest>,
+) -> Result<Json<RecoveryAnswer>, Refusal> {
+    let restart_empty = restart_empty.into_iter().collect();
+    let done = recovery::recover(app.admin(), &gone, &restart_empty, deadline).await;
+    let (view, done) = done.map_err(|error| app.refused(error))?;
+    let recovered = done.partitions.values().flatten().count();
+    let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+    let name = |node| name_of(&view, node);
+    Ok(Json(RecoveryAnswer {
+        gone: sorted(done.gone.iter().map(|node| name(*node))),
+        membership: done.group0.map(name),
+        partitions: count(recovered),
+        without_copy: count(done.partitions.len() - recovered),
+    }))
+}
+
+fn describe(view: &View, found: &Findings) -> RecoveryPreview {
+    let name = |node| name_of(view, node);
+    let partitions = found.partitions.iter().map(|(partition, survivor)| StuckPartition {
+        partition: *partition,
+        from: survivor.map(|survivor| name(survivor.node)),
+    });
+    let past = view.state.recoveries.iter().map(|it| PastRecovery {
+        at: it.at_ms,
+        gone: sorted(it.gone.values().map(ToString::to_string)),
+        membership: it.group0.map(name),
+        partitions: u32::try_from(it.survivors.len()).unwrap_or(u32::MAX),
+    });
+    RecoveryPreview {
+        gone: sorted(found.gone.iter().map(|node| name(*node))),
+        membership: found.group0.map(name),
+        partitions: partitions.collect(),
+        past: past.collect(),
+    }
+}

@@ -1,0 +1,152 @@
+//! The tokens of clients: made, listed and revoked here, and judged in [`access`](crate::frontend::auth).
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use axum::extract::State;
+use bytes::Bytes;
+use kvapi::ProblemCode;
+use kvapi::token::{
+    self, CreateToken, CreatedToken, REVOKE_TOKEN_PATH, RevokeToken, TOKENS_PATH, TokenInfo, Tokens,
+};
+use kvcore::cluster::{AccessToken, AccessTokenId, ClusterCommand, ClusterState, Scopes};
+
+use crate::control::commands;
+use crate::frontend::rejection::{Refusal, refuse};
+use crate::http::server::app::App;
+use crate::http::server::extract::{Deadline, Json, NoParams, Params};
+
+/// List the tokens, without their secrets.
+#[utoipa::path(
+    get,
+    path = TOKENS_PATH,
+    responses((status = 200, description = "All tokens", body = Tokens))
+)]
+pub async fn tokens(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+) -> Result<Json<Tokens>, Refusal> {
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
+    Ok(Json(described(&view.state)))
+}
+
+/// Create a token. The secret is returned only once; the cluster stores its hash.
+#[utoipa::path(
+    post,
+    path = TOKENS_PATH,
+    request_body = CreateToken,
+    responses((status = 200, description = "The token", body = CreatedToken))
+)]
+pub async fn create(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    Json(request): Json<CreateToken>,
+) -> Result<Json<CreatedToken>, Refusal> {
+    let refused = |detail: String| refuse(ProblemCode::MalformedRequest, detail);
+    let scopes = scopes_of(&request.scopes).map_err(refused)?;
+    let is_name = |name: &str| {
+        let legal = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+        (1..=AccessToken::NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(legal)
+    };
+    if !is_name(&request.name) {
+        let longest = AccessToken::NAME_BYTES_MAX;
+        let detail = format!(
+            "a token's `name` must be 1 to {longest} characters from A-Z, a-z, 0-9, `.`, `_`, `-`"
+        );
+        return Err(refused(detail));
+    }
+    let secret = token::Token::new(rand::random(), rand::random());
+    let (id, now_ms) = (AccessTokenId(secret.id), app.admin().clock_ms());
+    let expires_at_ms = request.valid_ms.map(|valid_ms| now_ms.saturating_add(valid_ms));
+    let token = AccessToken { name: request.name, hash: secret.hash(), scopes, expires_at_ms };
+    let info = info(id, &token);
+    make_room(&app, &token.name, now_ms, deadline).await?;
+    let command = ClusterCommand::CreateAccessToken { id, token };
+    commands::order(app.admin(), command, deadline).await.map_err(|error| app.refused(error))?;
+    commands::shown(app.admin(), |state| state.access_tokens.by_id.contains_key(&id)).await;
+    Ok(Json(CreatedToken { token: secret.reveal(), info }))
+}
+
+/// Removes expired tokens that are in the way of a new one: that with its name, and where there are too many, some more.
+async fn make_room(app: &App, name: &str, now_ms: u64, deadline: Instant) -> Result<(), Refusal> {
+    /// Each is a write: the next new token removes the next ones.
+    const AT_ONCE: usize = 10;
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
+    let tokens = &view.state.access_tokens.by_id;
+    let is_full = tokens.len() >= AccessToken::COUNT_MAX;
+    let expired = tokens.iter().filter(|(_, token)| token.is_expired(now_ms));
+    let in_the_way = expired.filter(|(_, token)| is_full || token.name == name).take(AT_ONCE);
+    for (id, _) in in_the_way {
+        let command = ClusterCommand::RevokeAccessToken(*id);
+        commands::order(app.admin(), command, deadline)
+            .await
+            .map_err(|error| app.refused(error))?;
+    }
+    Ok(())
+}
+
+/// Revoke a token. Every node that is connected to the cluster rejects it within three seconds.
+#[utoipa::path(
+    post,
+    path = REVOKE_TOKEN_PATH,
+    request_body = RevokeToken,
+    responses((status = 200, description = "The remaining tokens", body = Tokens))
+)]
+pub async fn revoke(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    Deadline(deadline): Deadline,
+    Json(RevokeToken { name }): Json<RevokeToken>,
+) -> Result<Json<Tokens>, Refusal> {
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
+    let Some(id) = view.state.access_tokens.named(&name) else {
+        return Err(refuse(ProblemCode::NoSuchToken, format!("no token is named {name:?}")));
+    };
+    let command = ClusterCommand::RevokeAccessToken(id);
+    commands::order(app.admin(), command, deadline).await.map_err(|error| app.refused(error))?;
+    commands::shown(app.admin(), |state| !state.access_tokens.by_id.contains_key(&id)).await;
+    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
+    Ok(Json(described(&view.state)))
+}
+
+fn scopes_of(asked: &token::Scopes) -> Result<Scopes, String> {
+    let token::Scopes { read, write, metrics, view, admin } = asked.clone();
+    if asked == &token::Scopes::default() {
+        return Err("`scopes` must grant at least one permission".to_owned());
+    }
+    for prefixes in [&read, &write] {
+        if prefixes.len() > AccessToken::PREFIXES_MAX {
+            return Err(format!("a token can have at most {} prefixes", AccessToken::PREFIXES_MAX));
+        }
+        if prefixes.iter().any(|prefix| prefix.len() > AccessToken::PREFIX_BYTES_MAX) {
+            return Err(format!(
+                "a prefix must be at most {} bytes",
+                AccessToken::PREFIX_BYTES_MAX
+            ));
+        }
+    }
+    let bytes = |prefixes: Vec<String>| prefixes.into_iter().map(Bytes::from).collect();
+    Ok(Scopes { read: bytes(read), write: bytes(write), metrics, view, admin })
+}
+
+fn described(state: &ClusterState) -> Tokens {
+    let mut tokens: Vec<_> =
+        state.access_tokens.by_id.iter().map(|(id, token)| info(*id, token)).collect();
+    tokens.sort_by(|one, other| one.name.cmp(&other.name));
+    Tokens { tokens }
+}
+
+fn info(id: AccessTokenId, token: &AccessToken) -> TokenInfo {
+    let text = |prefixes: &[Bytes]| {
+        prefixes.iter().map(|prefix| String::from_utf8_lossy(prefix).into_owned()).collect()
+    };
+    let Scopes { read, write, metrics, view, admin } = &token.scopes;
+    let (read, write) = (text(read), text(write));
+    TokenInfo {
+        name: token.name.clone(),
+        id: format!("{:016x}", id.0),
+        scopes: token::Scopes { read, write, metrics: *metrics, view: *view, admin: *admin },
+        expires_at_ms: token.expires_at_ms,
+    }
+}

@@ -1,0 +1,547 @@
+//! `POST /v1/batch`: operations one by one, those on one key in their order; or all or none.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use axum::extract::{FromRequest, Request, State};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures_util::future::join_all;
+use http::header::{CONTENT_ENCODING, HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH};
+use http::{Extensions, StatusCode};
+use kvapi::batch::{
+    ATOMIC_BYTES_MAX, BATCH_BYTES_MAX, BATCH_PATH, BatchAnswer, BatchOp, BatchRequest, OpKind,
+    OpResult, TtlField, VersionField, is_for_now,
+};
+use kvapi::headers::{CONTENT_TYPE_DEFAULT, KV_IDEMPOTENT_REPLAY};
+use kvapi::{Consistency, Outcome, Problem, ProblemCode, Retry};
+use kvcore::partition::{
+    Action, Command, Condition, Lifetime, Limits, Once, Record, Settled, Write, WriteOutcome,
+    WriteResult,
+};
+use kvcore::{Level, Version};
+use placement::share_tag;
+use tokio::sync::Semaphore;
+
+use super::key_params::{TimeoutHeader, WriteHeaders};
+use super::read_turns::ReadTurns;
+use super::writes::{TtlWord, not_taken, once_of, problem_of, require_writes, ttl_of};
+use crate::frontend::auth::{Caller, Need};
+use crate::frontend::quotas::Share;
+use crate::frontend::rejection::{Refusal, of_request, refuse, too_many};
+use crate::http::server::app::App;
+use crate::http::server::extract::{Deadline, NoParams, Params, json};
+use crate::http::server::responses;
+use crate::http::server::values::{bytes_of, text_or_base64};
+use crate::router::RequestOptions;
+use crate::rpc::error::RequestError;
+
+/// A batch, which may be longer than other documents.
+#[derive(Debug)]
+pub struct Batch {
+    request: BatchRequest,
+    once: Option<Once>,
+}
+
+impl FromRequest<Arc<App>> for Batch {
+    type Rejection = Refusal;
+
+    async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, Refusal> {
+        let headers = request.headers();
+        if headers.contains_key(CONTENT_ENCODING) {
+            let detail = "the body must be plain JSON, without `Content-Encoding`";
+            return Err(refuse(ProblemCode::UnsupportedMediaType, detail));
+        }
+        if headers.contains_key(IF_MATCH) || headers.contains_key(IF_NONE_MATCH) {
+            let detail = "a batch does not accept conditional headers: set `if_match` or \
+                `if_none_match` on each operation";
+            return Err(refuse(ProblemCode::MalformedCondition, detail));
+        }
+        let once = once_of(app, headers)?;
+        let request = json(request, app, BATCH_BYTES_MAX).await?;
+        Ok(Self { request, once })
+    }
+}
+
+/// Execute a batch of operations.
+///
+/// Operations on the same key run in order. Each operation has its own result. If `atomic` is set, all keys must share
+/// a tag, and either all operations are applied or none. With an `Idempotency-Key`, each operation is identified by its
+/// index in the batch.
+#[utoipa::path(
+    post,
+    path = BATCH_PATH,
+    params(WriteHeaders, TimeoutHeader),
+    request_body = BatchRequest,
+    responses((status = 200, description = "One result for each operation", body = BatchAnswer))
+)]
+pub async fn batch(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+    caller: Caller,
+    headers: HeaderMap,
+    extensions: Extensions,
+    Batch { request, once }: Batch,
+) -> Result<Response, Refusal> {
+    // The time for it runs from here, where it is complete.
+    let Deadline(deadline) = Deadline::of(&headers, app.limits())?;
+    super::claims::require(&app, &headers, deadline).await?;
+    let options = RequestOptions { direct: false, deadline };
+    let mut writes = Vec::with_capacity(request.ops.len());
+    for (place, op) in (0..).zip(request.ops) {
+        let once = once.clone().map(|once| Once { place, ..once });
+        let write = parse(&app, op, once).map_err(|detail| {
+            refuse(ProblemCode::MalformedRequest, format!("operation {place}: {detail}"))
+        })?;
+        let need = match write.action {
+            Action::Read => Need::Read(&write.key),
+            _ => Need::Write(&write.key),
+        };
+        caller.require(need)?;
+        writes.push(write);
+    }
+    let answers = &app.quotas_of(&extensions).answers;
+    let mut share = answers.take(0).ok_or_else(too_many)?;
+    if !request.atomic {
+        let (mut results, share) = one_by_one(&app, writes, options, share).await;
+        let epoch = app.service().epoch();
+        for problem in results.iter_mut().filter_map(|result| result.problem.as_mut()) {
+            problem.epoch = problem.epoch.max(epoch);
+        }
+        return Ok(responses::document(&BatchAnswer { results }, share));
+    }
+    let (settled, is_repeat) = together(&app, writes, options, &mut share).await?;
+    let mut answer = match settled {
+        Ok(results) => responses::document(&BatchAnswer { results }, share),
+        Err(refusal) => refusal.into_response(),
+    };
+    if is_repeat {
+        answer.headers_mut().insert(KV_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
+    }
+    Ok(answer)
+}
+
+/// Reads an operation.
+fn parse(app: &App, op: BatchOp, once: Option<Once>) -> Result<Write, String> {
+    let BatchOp { op: kind, key, key_b64, value, value_b64, content_type, ttl, by, .. } = op;
+    let has_value = matches!(kind, OpKind::Put | OpKind::Append);
+    let foreign = [
+        ("value", !has_value && (value.is_some() || value_b64.is_some())),
+        ("content_type", !has_value && content_type.is_some()),
+        ("by", kind != OpKind::Incr && by.is_some()),
+        ("ttl", !matches!(kind, OpKind::Put | OpKind::Incr | OpKind::Touch) && ttl.is_some()),
+        (
+            "if_none_match",
+            matches!(kind, OpKind::Delete | OpKind::Get) && op.if_none_match.is_some(),
+        ),
+        ("if_match", kind == OpKind::Get && op.if_match.is_some()),
+    ];
+    if let Some((name, _)) = foreign.iter().find(|(_, is_there)| *is_there) {
+        return Err(format!("`{name}` does not apply to this `op`"));
+    }
+    let key = bytes_of(key, key_b64, "key")?.ok_or("`key` or `key_b64` is missing")?;
+    if !(1..=Limits::KEY_BYTES_MAX).contains(&key.len()) {
+        return Err(format!("a key must be 1 to {} bytes long", Limits::KEY_BYTES_MAX));
+    }
+    let condition = condition_of(op.if_match, op.if_none_match.as_deref())?;
+    let is_default = |text: &String| text.is_empty() || text == CONTENT_TYPE_DEFAULT;
+    let content_type = content_type.filter(|text| !is_default(text));
+    let is_sendable = |text: &String| {
+        let header = HeaderValue::from_str(text);
+        text.trim() == text && header.is_ok_and(|header| header.to_str().is_ok())
+    };
+    if !content_type.as_ref().is_none_or(is_sendable) {
+        return Err("`content_type` is not a valid media type".to_owned());
+    }
+    let ttl = ttl.map(|ttl| match ttl {
+        TtlField::Seconds(seconds) => seconds.to_string(),
+        TtlField::Text(text) => text,
+    });
+    let lifetime = |word| ttl.as_deref().map_or(Ok(Lifetime::Unlimited), |text| ttl_of(text, word));
+    let value = || bytes_of(value, value_b64, "value");
+    let missing = "`value` or `value_b64` is missing";
+    let action = match kind {
+        OpKind::Get => Action::Read,
+        OpKind::Delete => Action::Delete,
+        OpKind::Put => Action::Put {
+            value: value()?.ok_or(missing)?,
+            content_type,
+            lifetime: lifetime(TtlWord::Keep)?,
+        },
+        OpKind::Append => Action::Append {
+            value: value()?.ok_or(missing)?,
+            content_type,
+            value_bytes_max: u32::try_from(app.limits().value_bytes_max).unwrap_or(u32::MAX),
+        },
+        OpKind::Incr => Action::Increment { by: by.unwrap_or(1), lifetime: lifetime(TtlWord::No)? },
+        OpKind::Touch if ttl.is_none() => return Err("`touch` requires `ttl`".to_owned()),
+        OpKind::Touch => Action::Touch { lifetime: lifetime(TtlWord::None)? },
+    };
+    Ok(Write { key, action, condition, once })
+}
+
+fn condition_of(
+    if_match: Option<VersionField>,
+    if_none_match: Option<&str>,
+) -> Result<Condition, String> {
+    let version = match (if_match, if_none_match) {
+        (None, None) => return Ok(Condition::Always),
+        (None, Some("*")) => return Ok(Condition::Absent),
+        (None, Some(_)) => return Err("`if_none_match` must be `*` or omitted".to_owned()),
+        (Some(_), Some(_)) => {
+            return Err("`if_match` and `if_none_match` are mutually exclusive".to_owned());
+        }
+        (Some(VersionField::Number(version)), None) => Some(version),
+        (Some(VersionField::Text(text)), None) if text == "*" => return Ok(Condition::Present),
+        (Some(VersionField::Text(text)), None) => kvapi::headers::parse_etag(&text),
+    };
+    let version = version.ok_or("`if_match` must be a version number, a quoted ETag, or `*`")?;
+    Ok(Condition::Version(Version(version)))
+}
+
+/// Executes each operation by itself: different keys beside each other, so that those of one partition share an
+/// entry of its log.
+async fn one_by_one(
+    app: &App,
+    writes: Vec<Write>,
+    options: RequestOptions,
+    share: Share,
+) -> (Vec<OpResult>, Share) {
+    let mut by_key: BTreeMap<Bytes, Vec<(usize, Write)>> = BTreeMap::new();
+    let count = writes.len();
+    for (place, write) in writes.into_iter().enumerate() {
+        by_key.entry(write.key.clone()).or_default().push((place, write));
+    }
+    let room = Room::new(share, by_key.len());
+    let keys = by_key.into_values().map(|ops| in_turn(app, ops, options, &room));
+    let mut results = vec![OpResult::default(); count];
+    for (place, result) in join_all(keys).await.into_iter().flatten() {
+        results[place] = result;
+    }
+    (results, room.answers.into_inner().unwrap_or_else(PoisonError::into_inner))
+}
+
+/// Executes the operations on one key.
+async fn in_turn(
+    app: &App,
+    ops: Vec<(usize, Write)>,
+    options: RequestOptions,
+    room: &Room,
+) -> Vec<(usize, OpResult)> {
+    let mut results = Vec::with_capacity(ops.len());
+    let mut ops = VecDeque::from(ops);
+    let mut open = None;
+    loop {
+        if open.is_none() && !room.take(0) {
+            // Reads are all answered alike now, and part the writes no more.
+            let (reads, writes): (VecDeque<_>, VecDeque<_>) =
+                ops.into_iter().partition(|(_, op)| op.action == Action::Read);
+            let unread = |(place, _)| (place, told(WriteResult::Unread, false));
+            results.extend(reads.into_iter().map(unread));
+            ops = writes;
+        }
+        let (places, writes) = next_run(&mut ops, knows_fourth(app));
+        let told = match (open, &writes[..]) {
+            (_, []) => return results,
+            (Some(code), _) => vec![left_out(code); places.len()],
+            (None, [read]) if read.action == Action::Read => {
+                let partition = app.service().view().map(|view| view.ring.partition_of(&read.key));
+                let read = self::read(app, read.key.clone(), options, room);
+                vec![room.reads.take(partition, read).await]
+            }
+            (None, _) => {
+                let told = write(app, writes, options, room).await;
+                let problems = told.iter().filter_map(|result| result.problem.as_ref());
+                open = problems.filter(|it| is_for_now(it.status)).map(|it| it.code).next();
+                told
+            }
+        };
+        results.extend(places.into_iter().zip(told));
+    }
+}
+
+/// Takes what is executed next at once: a read, or the writes up to the next one, which then are one command if the
+/// cluster knows that.
+fn next_run(ops: &mut VecDeque<(usize, Write)>, may_share: bool) -> (Vec<usize>, Vec<Write>) {
+    let is_read = |write: &Write| write.action == Action::Read;
+    let mut bytes = 0;
+    let mut run = (Vec::new(), Vec::new());
+    while let Some((_, next)) = ops.front() {
+        bytes += next.size();
+        let fits = may_share && bytes <= WRITE_BYTES_MAX && !is_read(next);
+        if !fits && !run.1.is_empty() || run.1.first().is_some_and(is_read) {
+            break;
+        }
+        run.extend(ops.pop_front());
+    }
+    run
+}
+
+/// Whether the cluster has reached feature level 4.
+fn knows_fourth(app: &App) -> bool {
+    app.service().view().is_some_and(|view| view.state.level >= Level::FOURTH)
+}
+
+/// Bytes of writes that a batch has under way at a time. Every node takes as many if nobody else writes, however slow
+/// its disk is.
+const WRITE_BYTES_MAX: usize = 2 << 20;
+
+/// Room for the values that a batch reads, and how much it does at a time.
+struct Room {
+    bytes: AtomicUsize,
+    reads: ReadTurns,
+    written: Semaphore,
+    /// What the values read take of the memory that all answers have.
+    answers: Mutex<Share>,
+}
+
+impl Room {
+    fn new(answers: Share, keys: usize) -> Self {
+        Self {
+            bytes: AtomicUsize::new(BATCH_BYTES_MAX),
+            reads: ReadTurns::new(keys),
+            written: Semaphore::new(WRITE_BYTES_MAX),
+            answers: Mutex::new(answers),
+        }
+    }
+
+    fn hold(&self, read: OpResult) -> OpResult {
+        held(read, &mut self.answers.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Takes room for a value. Once there is too little for one, there is none any more.
+    fn take(&self, bytes: usize) -> bool {
+        let taken = self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+            Some(left.saturating_sub(bytes))
+        });
+        taken.is_ok_and(|left| left >= bytes && left > 0)
+    }
+}
+
+/// What was read, if there is memory for it until the client takes it.
+fn held(read: OpResult, answers: &mut Share) -> OpResult {
+    let bytes = [&read.value, &read.value_b64].into_iter().flatten().map(String::len).sum();
+    if answers.grow(bytes) { read } else { failure(too_many().into_problem()) }
+}
+
+async fn read(app: &App, key: Bytes, options: RequestOptions, room: &Room) -> OpResult {
+    if !room.take(0) {
+        return told(WriteResult::Unread, false);
+    }
+    match app.service().read(key, Consistency::Linearizable, options).await {
+        Ok(served) if served.value.as_ref().is_some_and(|it| !room.take(it.value.len())) => {
+            told(WriteResult::Unread, false)
+        }
+        Ok(served) => room.hold(found(served.value)),
+        Err(error) => failure(failed(app, error, false)),
+    }
+}
+
+/// Executes writes to one key, each by itself and in their order.
+async fn write(
+    app: &App,
+    writes: Vec<Write>,
+    options: RequestOptions,
+    room: &Room,
+) -> Vec<OpResult> {
+    let bytes: usize = writes.iter().map(Write::size).sum();
+    let bytes = u32::try_from(bytes.min(WRITE_BYTES_MAX)).expect("it is a small number");
+    let mut turn = room.written.acquire_many(bytes).await.expect("it is never closed");
+    let (count, is_once) = (writes.len(), writes.iter().any(|write| write.once.is_some()));
+    let command = command_of(writes);
+    if let Err(refusal) = app.require_level(command.since(), "this operation") {
+        return vec![failure(refusal.into_problem()); count];
+    }
+    // What it leads to only the leader knows: if that is too much beside the rest of the batch, it may pass alone.
+    let again = (!command.rewritten_keys().is_empty()).then(|| command.clone());
+    let mut served = app.service().write(command, options).await;
+    if let (Err(RequestError::Overloaded), Some(command)) = (&served, again) {
+        drop(turn);
+        turn = room.written.acquire_many(WRITE_BYTES_MAX as u32).await.expect("it is never closed");
+        served = app.service().write(command, options).await;
+    }
+    drop(turn);
+    match served.map(|served| served.value) {
+        Ok(WriteOutcome::Series(outcomes)) if outcomes.len() == count => {
+            outcomes.into_iter().map(result_of).collect()
+        }
+        Ok(outcome) => vec![result_of(outcome); count],
+        Err(error) => vec![failure(failed(app, error, is_once)); count],
+    }
+}
+
+/// What the first release knows needs no later one.
+fn command_of(mut writes: Vec<Write>) -> Command {
+    if writes.len() != 1 {
+        return Command::Series(writes);
+    }
+    let Write { key, action, condition, once } = writes.remove(0);
+    match (action, once) {
+        (Action::Put { value, content_type, lifetime: Lifetime::Unlimited }, None) => {
+            Command::Put { key, value, content_type, condition }
+        }
+        (Action::Delete, None) => Command::Delete { key, condition },
+        (action, once) => Command::Write(Write { key, action, condition, once }),
+    }
+}
+
+fn result_of(outcome: WriteOutcome) -> OpResult {
+    match outcome {
+        WriteOutcome::Put(version) => told(WriteResult::Put(version), false),
+        WriteOutcome::Deleted(version) => told(WriteResult::Deleted(version), false),
+        WriteOutcome::ConditionFailed(version) => {
+            told(WriteResult::ConditionFailed(version), false)
+        }
+        WriteOutcome::Settled { settled: Settled::One(result), is_repeat } => {
+            told(result, is_repeat)
+        }
+        WriteOutcome::NotTaken(refusal) => failure(not_taken(refusal)),
+        other => failure(nonsense(&other)),
+    }
+}
+
+/// Why a command was not executed, or is not known to have been. One that takes effect once can be sent again.
+fn failed(app: &App, error: RequestError, is_once: bool) -> Problem {
+    let is_unknown = matches!(error, RequestError::OutcomeUnknown);
+    let problem = of_request(error, app.service().view().as_deref()).into_problem();
+    match is_unknown && is_once {
+        true => problem.with_outcome(Outcome::Unknown, Retry::SameIdempotencyKey),
+        false => problem,
+    }
+}
+
+/// The results of all operations, or why there are none; and whether that was so the first time.
+type Together = (Result<Vec<OpResult>, Refusal>, bool);
+
+/// Executes all operations or none.
+async fn together(
+    app: &App,
+    mut writes: Vec<Write>,
+    options: RequestOptions,
+    share: &mut Share,
+) -> Result<Together, Refusal> {
+    require_writes(app, "an atomic batch")?;
+    let Some(first) = writes.first_mut() else { return Ok((Ok(Vec::new()), false)) };
+    // Older nodes would look for it elsewhere.
+    if let Some(once) = first.once.as_mut().filter(|_| knows_fourth(app)) {
+        once.place = Once::WHOLE_BATCH;
+    }
+    let first = &writes[0];
+    let is_once = first.once.is_some();
+    if let Some(place) = writes.iter().position(|write| !share_tag(&first.key, &write.key)) {
+        let detail = format!(
+            "the keys of operations 0 and {place} do not share a tag: use the same `{{tag}}` in \
+             all keys"
+        );
+        return Err(refuse(ProblemCode::KeysApart, detail));
+    }
+    let bytes: usize = writes.iter().map(Write::size).sum();
+    if bytes > ATOMIC_BYTES_MAX {
+        let detail = format!("the atomic batch is {bytes} bytes; the limit is {ATOMIC_BYTES_MAX}");
+        return Err(refuse(ProblemCode::ValueTooLarge, detail));
+    }
+    let written = |write: &Write| (write.action != Action::Read).then(|| write.key.clone());
+    let written: Vec<Option<Bytes>> = writes.iter().map(written).collect();
+    let command = Command::Batch(writes);
+    app.require_level(command.since(), "one of the operations")?;
+    let served = app.service().write(command, options).await;
+    let served = served.map_err(|error| failed(app, error, is_once))?;
+    let placed = |problem: Problem| {
+        Refusal::from(problem.with_partition(served.partition).with_epoch(served.epoch))
+    };
+    match served.value {
+        WriteOutcome::Settled { settled: Settled::All(results), is_repeat } => {
+            let results = results.into_iter().zip(&written).map(|(result, written)| {
+                let told = told(result, is_repeat);
+                if written.is_none() { held(told, share) } else { told }
+            });
+            Ok((Ok(results.collect()), is_repeat))
+        }
+        WriteOutcome::Settled { settled: Settled::None { place, result }, is_repeat } => {
+            let mut problem = problem_of(&result).unwrap_or_else(|| nonsense(&result));
+            let mut before = written.iter().take(place as usize).flatten();
+            let key = written.get(place as usize).and_then(Option::as_ref);
+            if key.is_some_and(|key| before.any(|it| it == key)) {
+                // The version that it met went with the rest of the batch.
+                problem.etag = None;
+                if problem.code == ProblemCode::PreconditionFailed {
+                    "an earlier operation in the batch writes the key"
+                        .clone_into(&mut problem.detail);
+                }
+            }
+            let detail = format!("operation {place}: {}", problem.detail);
+            let problem = Problem { detail, operation: Some(place), ..problem };
+            Ok((Err(placed(problem)), is_repeat))
+        }
+        WriteOutcome::NotTaken(refusal) => Err(placed(not_taken(refusal))),
+        other => Err(nonsense(&other).into()),
+    }
+}
+
+fn told(result: WriteResult, replayed: bool) -> OpResult {
+    let of = |status: StatusCode, version: Option<Version>| OpResult {
+        status: status.as_u16(),
+        outcome: Outcome::Applied,
+        version: version.map(Version::get),
+        replayed,
+        ..OpResult::default()
+    };
+    match (problem_of(&result), result) {
+        (Some(problem), _) => OpResult { replayed, ..failure(problem) },
+        (None, WriteResult::Put(version) | WriteResult::Touched(version)) => {
+            of(StatusCode::NO_CONTENT, Some(version))
+        }
+        (None, WriteResult::Counted { version, number }) => {
+            OpResult { value: Some(number.to_string()), ..of(StatusCode::OK, Some(version)) }
+        }
+        (None, WriteResult::Read(record)) => match record.map(Record::decode).transpose() {
+            Ok(record) => found(record),
+            Err(error) => failure(Problem::new(ProblemCode::Internal, error.to_string())),
+        },
+        (None, _) => of(StatusCode::NO_CONTENT, None),
+    }
+}
+
+fn found(record: Option<Record>) -> OpResult {
+    let Some(Record { version, expires_at_ms, content_type, value }) = record else {
+        return failure(Problem::new(ProblemCode::NotFound, "key not found"));
+    };
+    let (value, value_b64) = text_or_base64(&value);
+    OpResult {
+        status: StatusCode::OK.as_u16(),
+        outcome: Outcome::Applied,
+        version: Some(version.get()),
+        value,
+        value_b64,
+        content_type,
+        expires_at_ms,
+        ..OpResult::default()
+    }
+}
+
+fn failure(problem: Problem) -> OpResult {
+    let version = problem.etag.as_deref().and_then(kvapi::headers::parse_etag);
+    let (status, outcome) = (problem.status, problem.outcome);
+    OpResult { status, outcome, version, problem: Some(problem), ..OpResult::default() }
+}
+
+/// What becomes of an operation after one on the same key that may still take effect, now or when the batch is sent
+/// again: it would overtake that one.
+fn left_out(earlier: ProblemCode) -> OpResult {
+    let code = match earlier {
+        ProblemCode::OutcomeUnknown => ProblemCode::NoLeader,
+        code => code,
+    };
+    let detail =
+        "not executed, because an earlier operation on this key failed or has an unknown outcome";
+    failure(Problem::new(code, detail))
+}
+
+fn nonsense(outcome: &impl std::fmt::Debug) -> Problem {
+    tracing::error!(
+        ?outcome,
+        "internal error: a batch returned the result of another command type"
+    );
+    Problem::new(ProblemCode::Internal, "internal error: the batch returned an unexpected result")
+}

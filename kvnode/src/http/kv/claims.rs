@@ -1,0 +1,29 @@
+//! Writes of a restore or a mirror count only while no other run has taken its place.
+
+use std::time::Instant;
+
+use http::HeaderMap;
+use kvapi::ProblemCode;
+use kvapi::claim::{Claim, KV_CLAIM};
+
+use crate::frontend::rejection::{Refusal, of_request, refuse};
+use crate::http::server::app::App;
+use crate::router::{Consistency, RequestOptions};
+
+/// Refuses a write whose claim does not hold. To be called once its body is there, with the deadline of the write.
+pub async fn require(app: &App, headers: &HeaderMap, deadline: Instant) -> Result<(), Refusal> {
+    let Some(header) = headers.get(KV_CLAIM) else { return Ok(()) };
+    let malformed =
+        || refuse(ProblemCode::MalformedRequest, "invalid `KV-Claim` header: expected `KEY RUN`");
+    let claim = Claim::parse(header).ok_or_else(malformed)?;
+    let options = RequestOptions { direct: false, deadline };
+    let read = app.service().read(claim.key.into(), Consistency::Linearizable, options).await;
+    let found = read.map_err(|error| of_request(error, app.service().view().as_deref()))?;
+    match found.value {
+        Some(record) if claim.holds(&record.value) => Ok(()),
+        Some(_) | None => Err(refuse(
+            ProblemCode::PreconditionFailed,
+            "another `kvctl` process has taken over the cluster",
+        )),
+    }
+}

@@ -1,0 +1,170 @@
+//! The parameters and headers of the calls on keys: how they are described, and how they are read.
+
+use http::header::{CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, HeaderName};
+use http::request::Parts;
+use kvapi::headers::{CONTENT_TYPE_DEFAULT, KV_RING_EPOCH, KV_ROUTE};
+use kvapi::schemas::TimeToLive;
+use kvapi::{Consistency, Precondition, ProblemCode, RouteMode};
+use kvcore::Version;
+use kvcore::partition::{Condition, Limits};
+use serde::Deserialize;
+use utoipa::{IntoParams, ToSchema};
+
+use crate::frontend::rejection::{Refusal, refuse};
+use crate::http::server::app::App;
+use crate::http::server::extract::Deadline;
+use crate::router::RequestOptions;
+
+/// Parameters of a read.
+#[derive(Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct ReadParams {
+    /// `linearizable` (default) or `stale`.
+    #[param(inline)]
+    pub consistency: Option<Consistency>,
+}
+
+/// Headers of all calls on keys, for the description of the API alone.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "the headers are read one by one")]
+pub struct KeyHeaders {
+    /// `direct`: return 421 instead of forwarding the request.
+    #[param(rename = "KV-Route", pattern = "^direct$")]
+    route: Option<String>,
+}
+
+/// The header of all calls on data, for the description of the API alone.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "the headers are read one by one")]
+pub struct TimeoutHeader {
+    /// Client timeout in milliseconds. The node returns 503 or 504 before it expires.
+    #[param(rename = "KV-Timeout-Ms", minimum = 1)]
+    timeout: Option<u64>,
+}
+
+/// Arbitrary bytes.
+#[derive(ToSchema)]
+#[schema(value_type = String, format = Binary)]
+#[expect(dead_code, reason = "it stands in the description of the API alone")]
+pub struct Binary(Vec<u8>);
+
+/// Parameters of a write.
+#[derive(Debug, Default, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct WriteParams {
+    /// Time to live in seconds, an expiry time as `@` followed by Unix milliseconds, or `keep` to keep the current
+    /// expiry.
+    #[param(value_type = Option<TimeToLive>, inline)]
+    pub ttl: Option<String>,
+}
+
+/// The operation of a `POST` request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum ChangeOp {
+    Incr,
+    Append,
+    Touch,
+}
+
+/// Parameters of a change.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct ChangeParams {
+    /// `incr`, `append` or `touch`.
+    #[param(inline)]
+    pub op: ChangeOp,
+    /// For `incr`: the amount to add (default: 1).
+    pub by: Option<i64>,
+    /// For `incr` and `touch`: time to live in seconds, or an expiry time as `@` followed by Unix milliseconds. For
+    /// `touch`, `none` removes the expiry.
+    #[param(value_type = Option<TimeToLive>, inline)]
+    pub ttl: Option<String>,
+}
+
+/// Headers of all writes, for the description of the API alone.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "the headers are read one by one")]
+pub struct WriteHeaders {
+    /// Makes the write idempotent: a retry with the same key is not applied again and returns the original response.
+    #[param(rename = "Idempotency-Key", pattern = "^[!-~]+$", min_length = 1, max_length = 64)]
+    idempotency_key: Option<String>,
+    /// How long the idempotency key is retained, in seconds (default: 600).
+    #[param(rename = "KV-Idempotency-Window", minimum = 1, maximum = 86400)]
+    window: Option<u64>,
+}
+
+pub fn condition_of(precondition: Precondition) -> Condition {
+    match precondition {
+        Precondition::None => Condition::Always,
+        Precondition::Absent => Condition::Absent,
+        Precondition::Exists => Condition::Present,
+        Precondition::Version(version) => Condition::Version(Version(version)),
+    }
+}
+
+pub fn options(app: &App, head: &Parts) -> Result<RequestOptions, Refusal> {
+    Ok(RequestOptions {
+        direct: match route_of(app, &head.headers)? {
+            RouteMode::Direct => true,
+            RouteMode::Forward => false,
+        },
+        deadline: Deadline::of(&head.headers, app.limits())?.0,
+    })
+}
+
+/// How the request wants to be routed. Its epoch is only a hint, but no reason to take nonsense.
+fn route_of(app: &App, headers: &HeaderMap) -> Result<RouteMode, Refusal> {
+    if let Some(epoch) = headers.get(KV_RING_EPOCH) {
+        let epoch = epoch.to_str().ok().and_then(|text| text.parse::<u64>().ok());
+        if epoch.ok_or_else(|| bad_header(&KV_RING_EPOCH))? < app.service().epoch().get() {
+            app.metrics().http.note_outdated_ring();
+        }
+    }
+    RouteMode::from_headers(headers).map_err(|_| {
+        let detail = format!("`{KV_ROUTE}` must be `direct`");
+        refuse(ProblemCode::MalformedRequest, detail)
+    })
+}
+
+/// What these headers say of a body would be lost, and the value come back as something else.
+pub fn refuse_encoded_values(headers: &HeaderMap) -> Result<(), Refusal> {
+    for name in [CONTENT_ENCODING, CONTENT_RANGE] {
+        if headers.contains_key(&name) {
+            let detail = format!(
+                "`{name}` is not supported, because values are stored exactly as sent: omit the header"
+            );
+            return Err(refuse(ProblemCode::UnsupportedMediaType, detail));
+        }
+    }
+    Ok(())
+}
+
+/// The type to store; none for the default, which needs no room on disk.
+pub fn content_type_of(headers: &HeaderMap) -> Result<Option<String>, Refusal> {
+    let mut values = headers.get_all(CONTENT_TYPE).iter();
+    let Some(value) = values.next() else {
+        return Ok(None);
+    };
+    if values.next().is_some() {
+        return Err(bad_header(&CONTENT_TYPE));
+    }
+    let text = value.to_str().map_err(|_| bad_header(&CONTENT_TYPE))?;
+    if text.len() > Limits::CONTENT_TYPE_BYTES_MAX {
+        let max = Limits::CONTENT_TYPE_BYTES_MAX;
+        let detail = format!("`{CONTENT_TYPE}` exceeds the limit of {max} bytes");
+        return Err(refuse(ProblemCode::MalformedRequest, detail));
+    }
+    let is_default = text.is_empty() || text == CONTENT_TYPE_DEFAULT;
+    Ok((!is_default).then(|| text.to_owned()))
+}
+
+fn bad_header(name: &HeaderName) -> Refusal {
+    refuse(ProblemCode::MalformedRequest, format!("invalid `{name}` header"))
+}

@@ -1,0 +1,452 @@
+//! The calls on one key: `PUT`, `GET`, `HEAD`, `POST` and `DELETE` of `/v1/kv/{key}` and `/v1/kv64/{key}`.
+//!
+//! They are on the hot path and take their key off the raw path, so no router sees them.
+
+use std::time::Instant;
+
+use axum::body::Body;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http::header::{
+    ALLOW, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderValue, X_CONTENT_TYPE_OPTIONS,
+};
+use http::request::Parts;
+use http::{Extensions, Method, StatusCode};
+use kvapi::headers::{
+    CONTENT_TYPE_DEFAULT, KV_CONSISTENCY, KV_EXPIRES_AT, KV_IDEMPOTENT_REPLAY, KV_PARTITION,
+    KV_RING_EPOCH, KV_SERVED_BY, KV_STALENESS_MS,
+};
+use kvapi::schemas::VersionTag;
+use kvapi::{
+    Consistency, KeyPath, KnownVersions, Outcome, Precondition, Problem, ProblemCode, Retry,
+};
+use kvcore::partition::{
+    Action, Command, Lifetime, Record, Settled, Write, WriteOutcome, WriteResult,
+};
+
+use super::key_params::{
+    Binary, ChangeOp, ChangeParams, KeyHeaders, ReadParams, TimeoutHeader, WriteHeaders,
+    WriteParams, condition_of, content_type_of, options, refuse_encoded_values,
+};
+use super::writes::{TtlWord, not_taken, once_of, problem_of, require_writes, ttl_of};
+use crate::frontend::auth::{Caller, Need};
+use crate::frontend::rejection::{Refusal, of_body, of_request, refuse};
+use crate::http::server::app::App;
+use crate::http::server::body::{RequestBody, WholeBody, read};
+use crate::http::server::extract::{NoParams, parameters};
+use crate::http::server::problem::{method_not_allowed, of_condition, of_key};
+use crate::http::server::responses::counted;
+use crate::http::server::values::{decimal, etag};
+use crate::router::Served;
+use crate::rpc::error::RequestError;
+
+/// Headers of the longest data answer, so that the map is allocated once.
+const ANSWER_HEADERS_MAX: usize = 11;
+
+/// Answers a call on one key; with the time at which all of its body was there, if it had one.
+pub async fn answer(
+    app: &App,
+    head: &Parts,
+    body: &mut RequestBody,
+    path: KeyPath<'_>,
+    caller: &Caller,
+) -> (Response, Option<Instant>) {
+    if !matches!(
+        head.method,
+        Method::GET | Method::HEAD | Method::PUT | Method::POST | Method::DELETE
+    ) {
+        let mut answer = refused(app, method_not_allowed(), None);
+        let allowed = HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE");
+        answer.headers_mut().insert(ALLOW, allowed);
+        return (answer, None);
+    }
+    let key = match path.key() {
+        Ok(key) => key,
+        Err(error) => return (refused(app, of_key(error), None), None),
+    };
+    let need = match head.method {
+        Method::GET | Method::HEAD => Need::Read(&key),
+        _ => Need::Write(&key),
+    };
+    if let Err(refusal) = caller.require(need) {
+        return (refused(app, refusal, Some(&key)), None);
+    }
+    let mut complete_at = None;
+    let answer = match head.method {
+        Method::GET | Method::HEAD => get(app, head, key.clone()).await,
+        // Boxed: the calls above would carry their room around.
+        Method::PUT => Box::pin(put(app, head, body, key.clone(), &mut complete_at)).await,
+        Method::POST => Box::pin(change(app, head, body, key.clone(), &mut complete_at)).await,
+        Method::DELETE => Box::pin(delete(app, head, key.clone())).await,
+        _ => unreachable!("other methods were refused"),
+    };
+    (answer.unwrap_or_else(|refusal| refused(app, refusal, Some(&key))), complete_at)
+}
+
+/// Read a key.
+///
+/// `HEAD` returns the same headers without the value.
+#[utoipa::path(
+    method(get, head),
+    path = "/v1/kv/{key}",
+    params(
+        ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
+        ReadParams,
+        ("If-None-Match" = Option<String>, Header, description = "Return 304 if the key has this version (`\"V\"`)",
+            pattern = r#"^(\*|(W/)?"[ -+\--~]*")( *, *(\*|(W/)?"[ -+\--~]*"))*$"#),
+        KeyHeaders,
+        TimeoutHeader,
+    ),
+    responses(
+        (status = 200, description = "The value, with its stored content type", body = Binary, content_type = "*/*"),
+        (status = 304, description = "The version matches `If-None-Match`"),
+    )
+)]
+async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal> {
+    let consistency = match head.uri.query() {
+        None => Consistency::default(),
+        Some(_) => parameters::<ReadParams>(&head.uri)?.consistency.unwrap_or_default(),
+    };
+    let known = KnownVersions::of(&head.headers).map_err(of_condition)?;
+    let options = options(app, head)?;
+    let served = app.service().read(key, consistency, options).await;
+    let served = served.map_err(|error| failed(app, error))?;
+    let (record, origin) = taken(served);
+    let mut answer = match record {
+        None => {
+            let problem = Problem::new(ProblemCode::NotFound, "key not found");
+            Refusal::from(problem.with_partition(origin.partition).with_epoch(origin.epoch))
+                .into_response()
+        }
+        Some(record) if known.contains(record.version.get()) => {
+            let mut answer = empty(StatusCode::NOT_MODIFIED);
+            answer.headers_mut().insert(ETAG, etag(record.version.get()));
+            answer
+        }
+        Some(record) => found(app, &head.extensions, record)?,
+    };
+    let headers = answer.headers_mut();
+    if consistency == Consistency::Stale {
+        headers.insert(KV_CONSISTENCY, HeaderValue::from_static("stale"));
+        headers.insert(KV_STALENESS_MS, decimal(origin.staleness_ms.unwrap_or(0)));
+    }
+    name_origin(app, &mut answer, &origin);
+    Ok(answer)
+}
+
+/// Store a value, with its content type.
+#[utoipa::path(
+    put,
+    path = "/v1/kv/{key}",
+    params(
+        ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
+        WriteParams,
+        ("If-Match" = inline(Option<VersionTag>), Header, description = "Apply only if the key has this version (`\"V\"`), or exists (`*`)"),
+        ("If-None-Match" = Option<String>, Header, description = "`*`: apply only if the key does not exist", pattern = r"^\*$"),
+        WriteHeaders,
+        KeyHeaders,
+        TimeoutHeader,
+    ),
+    request_body(content = Option<Binary>, content_type = "application/octet-stream"),
+    responses((status = 204, description = "The value is stored; `ETag` contains its version"))
+)]
+async fn put(
+    app: &App,
+    head: &Parts,
+    body: &mut RequestBody,
+    key: Bytes,
+    complete_at: &mut Option<Instant>,
+) -> Result<Response, Refusal> {
+    let lifetime = match head.uri.query() {
+        None => Lifetime::Unlimited,
+        Some(_) => lifetime(parameters::<WriteParams>(&head.uri)?.ttl.as_deref(), TtlWord::Keep)?,
+    };
+    let once = once_of(app, &head.headers)?;
+    if lifetime != Lifetime::Unlimited {
+        require_writes(app, "the parameter `ttl`")?;
+    }
+    refuse_encoded_values(&head.headers)?;
+    let condition = Precondition::for_put(&head.headers).map_err(of_condition)?;
+    let content_type = content_type_of(&head.headers)?;
+    // What is wrong with the headers is said before the body is read.
+    options(app, head)?;
+    let whole = value_of(app, head, body).await?;
+    let (value, condition) = (whole.bytes, condition_of(condition));
+    let command = match (lifetime, once) {
+        (Lifetime::Unlimited, None) => Command::Put { key, value, content_type, condition },
+        (lifetime, once) => {
+            let action = Action::Put { value, content_type, lifetime };
+            Command::Write(Write { key, action, condition, once })
+        }
+    };
+    // The time for the request runs from here, where its body is complete.
+    *complete_at = Some(Instant::now());
+    let answer = write(app, head, command).await;
+    // The bytes count against the limit for as long as the node works on them.
+    drop(whole.share);
+    answer
+}
+
+/// Delete a key. Succeeds even if the key does not exist.
+#[utoipa::path(
+    delete,
+    path = "/v1/kv/{key}",
+    params(
+        ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
+        ("If-Match" = inline(Option<VersionTag>), Header, description = "Apply only if the key has this version (`\"V\"`), or exists (`*`)"),
+        WriteHeaders,
+        KeyHeaders,
+        TimeoutHeader,
+    ),
+    responses((status = 204, description = "The key was deleted or did not exist"))
+)]
+async fn delete(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal> {
+    parameters::<NoParams>(&head.uri)?;
+    let once = once_of(app, &head.headers)?;
+    let condition = Precondition::for_delete(&head.headers).map_err(of_condition)?;
+    let condition = condition_of(condition);
+    let command = match once {
+        None => Command::Delete { key, condition },
+        Some(_) => Command::Write(Write { key, action: Action::Delete, condition, once }),
+    };
+    write(app, head, command).await
+}
+
+/// Increment a counter, append to a value, or change a key's TTL.
+///
+/// `incr` adds to a decimal integer and returns the result. A missing key counts as 0, and `ttl` applies only if the
+/// key does not exist yet. `append` appends the request body to the value. `touch` changes only the TTL.
+#[utoipa::path(
+    post,
+    path = "/v1/kv/{key}",
+    params(
+        ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
+        ChangeParams,
+        ("If-Match" = inline(Option<VersionTag>), Header, description = "Apply only if the key has this version (`\"V\"`), or exists (`*`)"),
+        ("If-None-Match" = Option<String>, Header, description = "`*`: apply only if the key does not exist", pattern = r"^\*$"),
+        WriteHeaders,
+        KeyHeaders,
+        TimeoutHeader,
+    ),
+    request_body(description = "The bytes to append; empty for other operations", content = Option<Binary>, content_type = "application/octet-stream"),
+    responses(
+        (status = 200, description = "For `incr`: the new value", body = String, content_type = "text/plain"),
+        (status = 204, description = "The operation was applied; `ETag` contains the version"),
+    )
+)]
+async fn change(
+    app: &App,
+    head: &Parts,
+    body: &mut RequestBody,
+    key: Bytes,
+    complete_at: &mut Option<Instant>,
+) -> Result<Response, Refusal> {
+    let ChangeParams { op, by, ttl } = parameters::<ChangeParams>(&head.uri)?;
+    let foreign = |name: &str| {
+        let detail = format!("the parameter `{name}` does not apply to this `op`");
+        Err(refuse(ProblemCode::MalformedRequest, detail))
+    };
+    if by.is_some() && op != ChangeOp::Incr {
+        return foreign("by");
+    }
+    if ttl.is_some() && op == ChangeOp::Append {
+        return foreign("ttl");
+    }
+    let action = match op {
+        ChangeOp::Incr => {
+            let lifetime = lifetime(ttl.as_deref(), TtlWord::No)?;
+            Action::Increment { by: by.unwrap_or(1), lifetime }
+        }
+        ChangeOp::Append => {
+            refuse_encoded_values(&head.headers)?;
+            let value_bytes_max = u32::try_from(app.limits().value_bytes_max).unwrap_or(u32::MAX);
+            let content_type = content_type_of(&head.headers)?;
+            Action::Append { value: Bytes::new(), content_type, value_bytes_max }
+        }
+        ChangeOp::Touch => match ttl {
+            Some(ttl) => Action::Touch { lifetime: lifetime(Some(&ttl), TtlWord::None)? },
+            None => {
+                let detail = "`touch` requires the `ttl` parameter";
+                return Err(refuse(ProblemCode::MalformedRequest, detail));
+            }
+        },
+    };
+    require_writes(app, "changing a value in place")?;
+    let once = once_of(app, &head.headers)?;
+    let condition = Precondition::for_put(&head.headers).map_err(of_condition)?;
+    options(app, head)?;
+    let whole = value_of(app, head, body).await?;
+    let action = match action {
+        Action::Append { content_type, value_bytes_max, .. } => {
+            Action::Append { value: whole.bytes, content_type, value_bytes_max }
+        }
+        _ if !whole.bytes.is_empty() => {
+            let detail = "this `op` does not accept a request body";
+            return Err(refuse(ProblemCode::MalformedRequest, detail));
+        }
+        other => other,
+    };
+    let command = Command::Write(Write { key, action, condition: condition_of(condition), once });
+    *complete_at = Some(Instant::now());
+    let answer = write(app, head, command).await;
+    drop(whole.share);
+    answer
+}
+
+/// Reads a body that is a value.
+async fn value_of(app: &App, head: &Parts, body: &mut RequestBody) -> Result<WholeBody, Refusal> {
+    let limits = app.limits();
+    let quota = &app.quotas_of(&head.extensions).bodies;
+    read(body, limits.value_bytes_max, quota, limits).await.map_err(of_body)
+}
+
+fn lifetime(ttl: Option<&str>, word: TtlWord) -> Result<Lifetime, Refusal> {
+    let refused = |detail| refuse(ProblemCode::MalformedRequest, detail);
+    ttl.map_or(Ok(Lifetime::Unlimited), |text| ttl_of(text, word).map_err(refused))
+}
+
+/// Has a command executed, and says what came of it.
+async fn write(app: &App, head: &Parts, command: Command) -> Result<Response, Refusal> {
+    app.require_level(command.since(), "this write")?;
+    let is_once = matches!(&command, Command::Write(write) if write.once.is_some());
+    let options = options(app, head)?;
+    super::claims::require(app, &head.headers, options.deadline).await?;
+    let served = app.service().write(command, options).await;
+    let (outcome, origin) = taken(served.map_err(|error| match (error, is_once) {
+        (RequestError::OutcomeUnknown, true) => {
+            let problem = failed(app, RequestError::OutcomeUnknown).into_problem();
+            problem.with_outcome(Outcome::Unknown, Retry::SameIdempotencyKey).into()
+        }
+        (error, _) => failed(app, error),
+    })?);
+    let placed = |problem: Problem| {
+        Refusal::from(problem.with_partition(origin.partition).with_epoch(origin.epoch))
+            .into_response()
+    };
+    let (result, is_repeat) = match outcome {
+        WriteOutcome::Put(version) => (WriteResult::Put(version), false),
+        WriteOutcome::Deleted(version) => (WriteResult::Deleted(version), false),
+        WriteOutcome::ConditionFailed(current) => (WriteResult::ConditionFailed(current), false),
+        WriteOutcome::Settled { settled: Settled::One(result), is_repeat } => (result, is_repeat),
+        WriteOutcome::NotTaken(refusal) => {
+            let mut answer = placed(not_taken(refusal));
+            name_origin(app, &mut answer, &origin);
+            return Ok(answer);
+        }
+        WriteOutcome::Settled { settled: Settled::All(_) | Settled::None { .. }, .. }
+        | WriteOutcome::Truncate(_)
+        | WriteOutcome::Verify
+        | WriteOutcome::Scrub
+        | WriteOutcome::Compared { .. }
+        | WriteOutcome::Expired
+        | WriteOutcome::Ticked
+        | WriteOutcome::EventsKept { .. }
+        | WriteOutcome::EventsForgotten
+        | WriteOutcome::Series(_)
+        | WriteOutcome::Restored(_)
+        | WriteOutcome::ReadOnly { .. }
+        | WriteOutcome::ReadOnlySet(_) => return Err(nonsense(&outcome)),
+    };
+    let mut answer = match (problem_of(&result), result) {
+        (Some(problem), _) => placed(problem),
+        (None, WriteResult::Put(version) | WriteResult::Touched(version)) => {
+            let mut answer = empty(StatusCode::NO_CONTENT);
+            answer.headers_mut().insert(ETAG, etag(version.get()));
+            answer
+        }
+        (None, WriteResult::Counted { version, number }) => {
+            let mut answer = Response::new(Body::from(number.to_string()));
+            let headers = answer.headers_mut();
+            headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+            headers.insert(ETAG, etag(version.get()));
+            answer
+        }
+        (None, _) => empty(StatusCode::NO_CONTENT),
+    };
+    if is_repeat {
+        answer.headers_mut().insert(KV_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
+    }
+    name_origin(app, &mut answer, &origin);
+    Ok(answer)
+}
+
+/// The answer to a read that found a value.
+fn found(app: &App, extensions: &Extensions, record: Record) -> Result<Response, Refusal> {
+    let content_type = match record.content_type.map(HeaderValue::try_from) {
+        Some(Ok(content_type)) => content_type,
+        // A stored type was a header value once; this is for one that no longer is.
+        None | Some(Err(_)) => HeaderValue::from_static(CONTENT_TYPE_DEFAULT),
+    };
+    let mut answer = Response::new(Body::from(counted(app, extensions, record.value)?));
+    let headers = answer.headers_mut();
+    headers.reserve(ANSWER_HEADERS_MAX);
+    headers.insert(CONTENT_TYPE, content_type);
+    headers.insert(ETAG, etag(record.version.get()));
+    if let Some(at_ms) = record.expires_at_ms {
+        headers.insert(KV_EXPIRES_AT, decimal(at_ms));
+    }
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    // A stored page must not act in the name of whoever looks at it.
+    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
+    Ok(answer)
+}
+
+fn empty(status: StatusCode) -> Response {
+    let mut answer = Response::new(Body::empty());
+    *answer.status_mut() = status;
+    answer.headers_mut().reserve(ANSWER_HEADERS_MAX);
+    answer
+}
+
+fn nonsense(outcome: &WriteOutcome) -> Refusal {
+    tracing::error!(
+        ?outcome,
+        "internal error: a write returned the result of another command type"
+    );
+    refuse(ProblemCode::Internal, "internal error: the write returned an unexpected result")
+}
+
+fn failed(app: &App, error: RequestError) -> Refusal {
+    of_request(error, app.service().view().as_deref())
+}
+
+/// A refusal as an answer. What is known of the key's place is said here as well.
+fn refused(app: &App, refusal: Refusal, key: Option<&Bytes>) -> Response {
+    let mut problem = refusal.into_problem();
+    if problem.partition.is_none()
+        && let Some(key) = key
+        && let Some(view) = app.service().view()
+    {
+        problem.partition = Some(view.ring.partition_of(key));
+    }
+    let partition = problem.partition;
+    let mut answer = Refusal::from(problem).into_response();
+    let headers = answer.headers_mut();
+    headers.insert(KV_SERVED_BY, app.name_value().clone());
+    if let Some(partition) = partition {
+        headers.insert(KV_PARTITION, decimal(u64::from(partition.get())));
+    }
+    answer
+}
+
+/// Takes a result apart into the value and where it came from.
+fn taken<T>(served: Served<T>) -> (T, Served<()>) {
+    let Served { value, partition, served_by, epoch, staleness_ms, spent } = served;
+    (value, Served { value: (), partition, served_by, epoch, staleness_ms, spent })
+}
+
+fn name_origin(app: &App, answer: &mut Response, origin: &Served<()>) {
+    if let Some(spent) = origin.spent {
+        // For the log; it does not leave the node.
+        answer.extensions_mut().insert(spent);
+    }
+    let headers = answer.headers_mut();
+    let served_by = if origin.served_by == *app.service().node_name() {
+        app.name_value().clone()
+    } else {
+        HeaderValue::from_str(origin.served_by.as_str()).expect("names are legal in headers")
+    };
+    headers.insert(KV_RING_EPOCH, decimal(origin.epoch.get()));
+    headers.insert(KV_PARTITION, decimal(u64::from(origin.partition.get())));
+    headers.insert(KV_SERVED_BY, served_by);
+}

@@ -1,0 +1,233 @@
+//! The ring and where a key lives on it: `GET /v1/ring` and `GET /v1/locate/{key}`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwapOption;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http::header::{ACCEPT, ALLOW, CONTENT_TYPE, ETAG, HeaderMap, HeaderValue, VARY};
+use http::request::Parts;
+use http::{Extensions, Method, StatusCode};
+use kvapi::client::RING_PATH;
+use kvapi::headers::{CONTENT_TYPE_DEFAULT, KV_PARTITION, KV_RING_EPOCH};
+use kvapi::{KeyPath, KnownVersions, LocateAnswer, ProblemCode, RingDocument};
+use kvcore::Revision;
+use placement::Epoch;
+use serde::Deserialize;
+use tokio::time::timeout;
+use utoipa::IntoParams;
+
+use crate::frontend::limits::POLL_WAIT_MAX;
+use crate::frontend::rejection::{Refusal, not_initialised, refuse};
+use crate::http::server::app::App;
+use crate::http::server::extract::{Json, NoParams, Params, duration, parameters};
+use crate::http::server::problem::{method_not_allowed, of_condition, of_key};
+use crate::http::server::values::{decimal, etag};
+use crate::status;
+use crate::view::View;
+
+/// The last view that was asked for, as bytes: a large ring is not written out for each client.
+#[derive(Debug, Default)]
+pub struct RenderedRing {
+    current: ArcSwapOption<Rendered>,
+}
+
+#[derive(Debug)]
+struct Rendered {
+    revision: Revision,
+    epoch: Epoch,
+    json: Bytes,
+    canonical: Bytes,
+}
+
+impl RenderedRing {
+    fn of(&self, view: &View) -> Arc<Rendered> {
+        let revision = view.state.revision;
+        if let Some(current) = self.current.load_full()
+            && current.revision == revision
+            && current.epoch == view.epoch()
+        {
+            return current;
+        }
+        let document = status::ring_document(&view.state, &view.state.ring);
+        let json = serde_json::to_vec(&document).expect("a ring has only strings and numbers");
+        let rendered = Arc::new(Rendered {
+            revision,
+            epoch: view.epoch(),
+            json: Bytes::from(json),
+            canonical: Bytes::from(view.state.ring.canonical_bytes()),
+        });
+        self.current.store(Some(Arc::clone(&rendered)));
+        rendered
+    }
+}
+
+/// Parameters of `GET /v1/ring`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct RingParams {
+    /// Return the ring only if its epoch is greater than this; otherwise return 304.
+    after_epoch: Option<u64>,
+    /// How long to wait for a newer epoch, such as `30s`.
+    #[serde(default, deserialize_with = "duration")]
+    #[param(value_type = Option<String>, pattern = "^[0-9]+(ms|s|m|h)$")]
+    wait: Option<Duration>,
+    /// Return the ring of this epoch, if it is still in the ring history.
+    epoch: Option<u64>,
+}
+
+/// Get the current ring and the list of nodes.
+///
+/// With `Accept: application/octet-stream`, the response is the ring's canonical binary encoding.
+#[utoipa::path(
+    get,
+    path = RING_PATH,
+    params(RingParams),
+    responses(
+        (status = 200, description = "The ring", body = RingDocument),
+        (status = 304, description = "No newer epoch exists"),
+    )
+)]
+pub async fn ring(
+    State(app): State<Arc<App>>,
+    headers: HeaderMap,
+    extensions: Extensions,
+    Params(params): Params<RingParams>,
+) -> Result<Response, Refusal> {
+    let malformed = |detail: &str| Err(refuse(ProblemCode::MalformedRequest, detail));
+    let service = app.service();
+    let view = match params {
+        RingParams { epoch: Some(epoch), after_epoch: None, wait: None } => {
+            return kept(&app, &headers, Epoch::new(epoch));
+        }
+        RingParams { epoch: Some(_), .. } => {
+            return malformed(
+                "`epoch` selects a specific ring and cannot be combined with `after_epoch` or `wait`",
+            );
+        }
+        RingParams { after_epoch: None, wait: Some(_), .. } => {
+            return malformed("`wait` requires `after_epoch`, the latest epoch that you know");
+        }
+        RingParams { after_epoch: None, wait: None, .. } => {
+            service.view().ok_or_else(not_initialised)?
+        }
+        RingParams { after_epoch: Some(after), wait, .. } => {
+            let wait = wait.unwrap_or(Duration::ZERO).min(POLL_WAIT_MAX);
+            match newer_than(&app, &extensions, Epoch::new(after), wait).await? {
+                Some(view) => view,
+                None => return Ok(not_modified(service.epoch())),
+            }
+        }
+    };
+    let known = KnownVersions::of(&headers).map_err(of_condition)?;
+    if known.contains(view.epoch().get()) {
+        return Ok(not_modified(view.epoch()));
+    }
+    let rendered = app.rendered_ring.of(&view);
+    Ok(match wants_canonical_bytes(&headers) {
+        true => ring_answer(rendered.epoch, CONTENT_TYPE_DEFAULT, rendered.canonical.clone()),
+        false => ring_answer(rendered.epoch, "application/json", rendered.json.clone()),
+    })
+}
+
+/// The ring in force, or one that a plan still keeps for a way back. The directory is the one of now.
+fn kept(app: &App, headers: &HeaderMap, epoch: Epoch) -> Result<Response, Refusal> {
+    let view = app.service().view().ok_or_else(not_initialised)?;
+    let Some(ring) = status::kept_ring(&view.state, epoch) else {
+        let detail = format!("the ring of epoch {epoch} is not in the ring history");
+        return Err(refuse(ProblemCode::NoSuchEpoch, detail));
+    };
+    Ok(match wants_canonical_bytes(headers) {
+        true => ring_answer(epoch, CONTENT_TYPE_DEFAULT, ring.canonical_bytes().into()),
+        false => {
+            let document = status::ring_document(&view.state, ring);
+            let json = serde_json::to_vec(&document);
+            let json = json.expect("a ring has only strings and numbers");
+            ring_answer(epoch, "application/json", json.into())
+        }
+    })
+}
+
+fn ring_answer(epoch: Epoch, content_type: &'static str, body: Bytes) -> Response {
+    let headers = [
+        (CONTENT_TYPE, HeaderValue::from_static(content_type)),
+        (ETAG, etag(epoch.get())),
+        (VARY, HeaderValue::from_static("accept")),
+    ];
+    (headers, body).into_response()
+}
+
+/// Get a key's partition, its replicas, and the leader known to this node.
+#[utoipa::path(
+    get,
+    path = "/v1/locate/{key}",
+    params(("key" = String, Path, description = "The key", min_length = 1, max_length = 4096)),
+    responses((status = 200, description = "The key's partition and replicas", body = LocateAnswer))
+)]
+pub fn locate(app: &App, head: &Parts, path: KeyPath<'_>) -> Result<Response, Refusal> {
+    if !matches!(head.method, Method::GET | Method::HEAD) {
+        let mut answer = method_not_allowed().into_response();
+        answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
+        return Ok(answer);
+    }
+    let key = path.key().map_err(of_key)?;
+    parameters::<NoParams>(&head.uri)?;
+    let located = app.service().locate(&key).ok_or_else(not_initialised)?;
+    let view = app.service().view().ok_or_else(not_initialised)?;
+    let mut answer = Json(status::located(&view, &located)).into_response();
+    let headers = answer.headers_mut();
+    headers.insert(KV_PARTITION, decimal(u64::from(located.placement.partition.get())));
+    headers.insert(KV_RING_EPOCH, decimal(located.placement.epoch.get()));
+    Ok(answer)
+}
+
+/// A view of a later epoch, now or within the time; a stopping node waits for nothing.
+async fn newer_than(
+    app: &App,
+    extensions: &Extensions,
+    after: Epoch,
+    wait: Duration,
+) -> Result<Option<Arc<View>>, Refusal> {
+    let view = app.service().view();
+    if let Some(view) = view.filter(|view| view.epoch() > after) {
+        return Ok(Some(view));
+    }
+    if wait.is_zero() {
+        return Ok(None);
+    }
+    let Some(_place) = app.quotas_of(extensions).waiters.take(1) else {
+        return Err(refuse(
+            ProblemCode::Overloaded,
+            "too many concurrent long polls (long_polls_max): retry later",
+        ));
+    };
+    let mut stopping = app.stopping();
+    Ok(tokio::select! {
+        view = timeout(wait, app.service().views().wait_until(|view| view.epoch() > after)) => view.ok(),
+        _ = stopping.wait_for(|stopping| *stopping) => None,
+    })
+}
+
+fn not_modified(epoch: Epoch) -> Response {
+    let mut answer = StatusCode::NOT_MODIFIED.into_response();
+    answer.headers_mut().insert(KV_RING_EPOCH, decimal(epoch.get()));
+    if epoch != Epoch::ZERO {
+        answer.headers_mut().insert(ETAG, etag(epoch.get()));
+    }
+    answer
+}
+
+/// Whether the client asks for the canonical bytes and not for JSON.
+fn wants_canonical_bytes(headers: &HeaderMap) -> bool {
+    let lists = headers.get_all(ACCEPT).iter().filter_map(|list| list.to_str().ok());
+    let mut types = lists
+        .flat_map(|list| list.split(','))
+        .map(|range| range.split(';').next().unwrap_or_default().trim().to_ascii_lowercase())
+        .filter(|media_type| {
+            media_type == CONTENT_TYPE_DEFAULT || media_type == "application/json"
+        });
+    types.next().is_some_and(|media_type| media_type == CONTENT_TYPE_DEFAULT)
+}

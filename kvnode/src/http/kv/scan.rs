@@ -1,0 +1,142 @@
+//! `GET /v1/kv`: listing keys.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http::Extensions;
+use http::header::{CONTENT_TYPE, HeaderValue};
+use kvapi::ProblemCode;
+use kvapi::scan::{
+    PAGE_BYTES_MAX, PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX, SCAN_PATH, ScanItem, ScanOrder, ScanPage,
+};
+use kvapi::schemas::Base64;
+use kvcore::Level;
+use kvcore::partition::{Limits, Record};
+use placement::PartitionId;
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use super::key_params::TimeoutHeader;
+use crate::frontend::auth::{Caller, Need};
+use crate::frontend::rejection::{Refusal, of_request, refuse};
+use crate::http::server::app::App;
+use crate::http::server::extract::{Deadline, Params};
+use crate::http::server::responses::counted;
+use crate::http::server::values::{bytes_of, text_or_base64};
+use crate::rpc::listing::KeyRange;
+
+/// Parameters of a listing.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct ScanParams {
+    /// Only keys with this prefix.
+    #[param(max_length = 4096)]
+    prefix: Option<String>,
+    /// The prefix in base64.
+    #[param(value_type = Option<Base64>, inline)]
+    prefix_b64: Option<String>,
+    /// Only keys after this key. Pass `next` from the previous page.
+    #[param(max_length = 4096)]
+    after: Option<String>,
+    /// `after` in base64.
+    #[param(value_type = Option<Base64>, inline)]
+    after_b64: Option<String>,
+    /// Maximum number of keys per page (default: 100).
+    #[param(minimum = 1, maximum = 1000)]
+    limit: Option<u32>,
+    /// Omit the values.
+    #[serde(default)]
+    keys_only: bool,
+    /// `key` sorts by key. `partition` lists one partition after another, which is cheaper.
+    #[serde(default)]
+    #[param(inline)]
+    order: ScanOrder,
+    /// Comma-separated partitions to skip. Use it to list the other keys while these partitions are unavailable.
+    #[param(pattern = "^[0-9]{1,5}(,[0-9]{1,5})*$")]
+    skip_partitions: Option<String>,
+}
+
+/// List keys and their values, one page at a time.
+///
+/// Each partition's part of a page is read linearizably. Keys that are not modified during the scan appear exactly
+/// once. If the prefix contains a complete tag, such as `{user7}`, only one partition is read.
+#[utoipa::path(
+    get,
+    path = SCAN_PATH,
+    params(ScanParams, TimeoutHeader),
+    responses((status = 200, description = "A page of keys", body = ScanPage))
+)]
+pub async fn scan(
+    State(app): State<Arc<App>>,
+    Deadline(deadline): Deadline,
+    caller: Caller,
+    extensions: Extensions,
+    Params(params): Params<ScanParams>,
+) -> Result<Response, Refusal> {
+    app.require_level(Level::FOURTH, "listing keys")?;
+    let keys_max = params.limit.unwrap_or(PAGE_KEYS_DEFAULT);
+    if !(1..=PAGE_KEYS_MAX).contains(&keys_max) {
+        let detail = format!("`limit` must be between 1 and {PAGE_KEYS_MAX}");
+        return Err(refuse(ProblemCode::MalformedRequest, detail));
+    }
+    let range = KeyRange {
+        prefix: key_of(params.prefix, params.prefix_b64, "prefix")?.unwrap_or_default(),
+        after: key_of(params.after, params.after_b64, "after")?,
+        keys_max,
+        bytes_max: PAGE_BYTES_MAX,
+        keys_only: params.keys_only,
+    };
+    caller.require(Need::Read(&range.prefix))?;
+    let keys_only = range.keys_only;
+    let skipped = params.skip_partitions.as_deref().map(partitions_of).transpose()?;
+    let listed =
+        app.service().list(range, params.order, skipped.unwrap_or_default(), deadline).await;
+    let listed = listed.map_err(|error| of_request(error, app.service().view().as_deref()))?;
+    let (next, next_b64) = match listed.records.last() {
+        Some((last, _)) if listed.more => text_or_base64(last),
+        Some(_) | None => (None, None),
+    };
+    let item = |(key, record): (Bytes, Record)| item(&key, record, keys_only);
+    let page = ScanPage { items: listed.records.into_iter().map(item).collect(), next, next_b64 };
+    let json = serde_json::to_vec(&page).expect("a page has only strings and numbers");
+    let body = Body::from(counted(&app, &extensions, json.into())?);
+    Ok(([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response())
+}
+
+fn partitions_of(list: &str) -> Result<BTreeSet<PartitionId>, Refusal> {
+    let partitions = list.split(',').map(|number| number.parse().map(PartitionId::new));
+    let detail = "`skip_partitions` must be partition numbers, separated by commas";
+    partitions.collect::<Result<_, _>>().map_err(|_| refuse(ProblemCode::MalformedRequest, detail))
+}
+
+fn item(key: &[u8], record: Record, keys_only: bool) -> ScanItem {
+    let Record { version, expires_at_ms, content_type, value } = record;
+    let (key, key_b64) = text_or_base64(key);
+    let version = version.get();
+    if keys_only {
+        return ScanItem { key, key_b64, version, expires_at_ms, ..ScanItem::default() };
+    }
+    let (value, value_b64) = text_or_base64(&value);
+    ScanItem { key, key_b64, version, value, value_b64, content_type, expires_at_ms }
+}
+
+/// A key or the beginning of one.
+pub fn key_of(
+    text: Option<String>,
+    base64: Option<String>,
+    name: &str,
+) -> Result<Option<Bytes>, Refusal> {
+    let bytes_max = Limits::KEY_BYTES_MAX;
+    let checked = match bytes_of(text, base64, name) {
+        Ok(Some(key)) if key.len() > bytes_max => {
+            Err(format!("`{name}` exceeds the limit of {bytes_max} bytes"))
+        }
+        other => other,
+    };
+    checked.map_err(|detail| refuse(ProblemCode::MalformedRequest, detail))
+}

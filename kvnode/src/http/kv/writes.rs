@@ -1,0 +1,165 @@
+//! What all writes have in common: how long a value is kept, how a repetition is recognised, and what is said of the
+//! result.
+
+use std::str::FromStr;
+
+use http::header::{HeaderMap, HeaderName};
+use kvapi::headers::{IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW};
+use kvapi::problem::{Outcome, Problem, Retry};
+use kvapi::{ProblemCode, Ttl};
+use kvcore::Level;
+use kvcore::partition::{Lifetime, Once, OnceRefusal, WriteResult};
+
+use crate::frontend::rejection::{Refusal, refuse};
+use crate::http::server::app::App;
+
+/// Seconds for which a write is remembered unless its sender says otherwise.
+const WINDOW_SECONDS: u64 = 600;
+
+/// Refuses what older nodes of this cluster could not read.
+pub fn require_writes(app: &App, what: &str) -> Result<(), Refusal> {
+    app.require_level(Level::THIRD, what)
+}
+
+/// What makes a write recognisable, if its sender wants that.
+pub fn once_of(app: &App, headers: &HeaderMap) -> Result<Option<Once>, Refusal> {
+    let Some(name) = text_of(headers, &IDEMPOTENCY_KEY)? else {
+        return match headers.contains_key(KV_IDEMPOTENCY_WINDOW) {
+            true => {
+                let detail = format!("`{KV_IDEMPOTENCY_WINDOW}` requires an `{IDEMPOTENCY_KEY}`");
+                Err(refuse(ProblemCode::MalformedRequest, detail))
+            }
+            false => Ok(None),
+        };
+    };
+    let window = match text_of(headers, &KV_IDEMPOTENCY_WINDOW)? {
+        None => WINDOW_SECONDS,
+        Some(text) => {
+            let seconds = u64::from_str(text).ok().filter(|it| text == it.to_string());
+            seconds.filter(|it| (1..=Once::WINDOW_MS_MAX / 1000).contains(it)).ok_or_else(|| {
+                let most = Once::WINDOW_MS_MAX / 1000;
+                let detail =
+                    format!("`{KV_IDEMPOTENCY_WINDOW}` must be between 1 and {most} seconds");
+                refuse(ProblemCode::MalformedRequest, detail)
+            })?
+        }
+    };
+    let (name, window_ms) = (name.to_owned(), window * 1000);
+    let once = Once { name, place: 0, taken_ms: app.service().clock_ms(), window_ms };
+    if !once.is_legal() {
+        let most = Once::NAME_BYTES_MAX;
+        let detail = format!("`{IDEMPOTENCY_KEY}` must be 1 to {most} visible ASCII characters");
+        return Err(refuse(ProblemCode::MalformedRequest, detail));
+    }
+    require_writes(app, "the header `Idempotency-Key`")?;
+    Ok(Some(once))
+}
+
+fn text_of<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Refusal> {
+    let mut values = headers.get_all(name).iter();
+    let Some(value) = values.next() else { return Ok(None) };
+    let text = value.to_str().ok().filter(|_| values.next().is_none());
+    text.map(Some).ok_or_else(|| {
+        let detail = format!("invalid `{name}` header");
+        refuse(ProblemCode::MalformedRequest, detail)
+    })
+}
+
+/// The words that may stand in the place of a number of seconds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TtlWord {
+    /// `keep`.
+    Keep,
+    /// `none`.
+    None,
+    /// No word.
+    No,
+}
+
+/// Parses a time to live.
+///
+/// # Errors
+/// What is wrong with it.
+pub fn ttl_of(text: &str, word: TtlWord) -> Result<Lifetime, String> {
+    match (text, word) {
+        ("keep", TtlWord::Keep) => return Ok(Lifetime::Kept),
+        ("none", TtlWord::None) => return Ok(Lifetime::Unlimited),
+        _ => {}
+    }
+    match Ttl::parse(text) {
+        Ok(Ttl::Millis(millis)) => Ok(Lifetime::Millis(millis)),
+        Ok(Ttl::Until(at_ms)) => Ok(Lifetime::Until(at_ms)),
+        Ok(Ttl::Keep | Ttl::Unlimited) | Err(_) => {
+            let words = match word {
+                TtlWord::Keep => ", or `keep`",
+                TtlWord::None => ", or `none`",
+                TtlWord::No => "",
+            };
+            let most = kvapi::ttl::TTL_MAX.as_secs();
+            Err(format!(
+                "`ttl` must be a timestamp (`@UNIX_MS`) or a number of seconds from 0.001 to \
+                 {most}{words}"
+            ))
+        }
+    }
+}
+
+/// Why a write had no effect; none if it had.
+#[must_use]
+pub fn problem_of(result: &WriteResult) -> Option<Problem> {
+    let problem = |code, detail: String| Some(Problem::new(code, detail));
+    match *result {
+        WriteResult::Put(_)
+        | WriteResult::Deleted(_)
+        | WriteResult::Counted { .. }
+        | WriteResult::Touched(_)
+        | WriteResult::Read(_) => None,
+        WriteResult::Unread => {
+            let detail = "the value does not fit in the batch response: read the key separately";
+            problem(ProblemCode::ValueTooLarge, detail.to_owned())
+        }
+        WriteResult::ConditionFailed(Some(version)) => {
+            let detail = format!("the key has version {version}");
+            let problem = Problem::new(ProblemCode::PreconditionFailed, detail);
+            Some(problem.with_version(version.get()))
+        }
+        WriteResult::ConditionFailed(None) => {
+            problem(ProblemCode::PreconditionFailed, "the key does not exist".to_owned())
+        }
+        WriteResult::Absent => problem(ProblemCode::NotFound, "key not found".to_owned()),
+        WriteResult::NotANumber(version) => {
+            let detail = "the value is not a 64-bit decimal integer";
+            let problem = Problem::new(ProblemCode::NotANumber, detail);
+            Some(problem.with_version(version.get()))
+        }
+        WriteResult::Overflow(version) => {
+            let detail = "the result would overflow a 64-bit integer";
+            Some(Problem::new(ProblemCode::Overflow, detail).with_version(version.get()))
+        }
+        WriteResult::TooLong { bytes, bytes_max } => {
+            let detail = format!("the value would be {bytes} bytes; the limit is {bytes_max}");
+            problem(ProblemCode::ValueTooLarge, detail)
+        }
+    }
+}
+
+/// Why a write that should take effect once was not taken.
+#[must_use]
+pub fn not_taken(refusal: OnceRefusal) -> Problem {
+    match refusal {
+        OnceRefusal::OtherWrite => {
+            let detail = "the `Idempotency-Key` was already used for a different write to this key";
+            Problem::new(ProblemCode::IdempotencyKeyReused, detail)
+        }
+        OnceRefusal::TooLate => {
+            let detail =
+                "the write took longer than its idempotency window: read the key before you retry";
+            let problem = Problem::new(ProblemCode::OutcomeUnknown, detail);
+            problem.with_outcome(Outcome::Unknown, Retry::ReadFirst)
+        }
+        OnceRefusal::Full => {
+            let detail = "the partition has reached its limit of idempotency keys: retry later";
+            Problem::new(ProblemCode::Overloaded, detail)
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Reading request bodies: bounded in bytes, in time, and in memory over all requests.
+//!
+//! A body that nobody wants is still read for a while beside the answer. A client that sends all before it
+//! listens would otherwise meet a reset connection, or over HTTP/2 a reset stream, and never see why.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http::header;
+use http::request::Parts;
+use http_body_util::BodyExt;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use tokio::time::timeout;
+
+use crate::frontend::limits::{ClientLimits, DRAIN_BYTES_MAX, DRAIN_TIME_MAX};
+use crate::frontend::quotas::{Quota, Share};
+use crate::frontend::reading::{BodyError, Pieces};
+
+/// Memory that a body is given at first, however long it says that it is. It gets more as it arrives.
+const BYTES_AT_FIRST: usize = 16 << 10;
+
+/// A whole body, and its share of the memory for bodies.
+#[derive(Debug)]
+pub struct WholeBody {
+    /// The bytes, in memory of exactly their size.
+    pub bytes: Bytes,
+    /// Held for as long as the bytes are.
+    pub share: Share,
+}
+
+/// The body of one request. What is left of it when it is dropped is read and forgotten, within limits.
+#[derive(Debug)]
+pub struct RequestBody {
+    incoming: Option<Incoming>,
+    /// The client sends nothing before it is asked to, and nobody asked.
+    is_held_back: bool,
+}
+
+impl RequestBody {
+    /// The body that belongs to a request's head.
+    #[must_use]
+    pub fn new(head: &Parts, incoming: Incoming) -> Self {
+        Self {
+            is_held_back: !incoming.is_end_stream() && head.headers.contains_key(header::EXPECT),
+            incoming: Some(incoming),
+        }
+    }
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        self.is_held_back = false;
+        match &mut self.incoming {
+            Some(incoming) => Pin::new(incoming).poll_frame(context),
+            None => Poll::Ready(None),
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.incoming.as_ref().is_none_or(Incoming::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.incoming.as_ref().map(Incoming::size_hint).unwrap_or_default()
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        if let Some(incoming) = self.incoming.take()
+            && !incoming.is_end_stream()
+            && !self.is_held_back
+        {
+            tokio::spawn(timeout(DRAIN_TIME_MAX, drain(incoming)));
+        }
+    }
+}
+
+/// Reads a body to its end.
+///
+/// # Errors
+/// [`BodyError`].
+pub async fn read<B: Body<Data = Bytes> + Unpin>(
+    body: &mut B,
+    bytes_max: usize,
+    quota: &Arc<Quota>,
+    limits: &ClientLimits,
+) -> Result<WholeBody, BodyError> {
+    let too_large = BodyError::TooLarge { bytes_max };
+    let declared = match body.size_hint().exact() {
+        None => None,
+        Some(length) => match usize::try_from(length) {
+            Ok(length) if length <= bytes_max => Some(length),
+            Ok(_) | Err(_) => return Err(too_large),
+        },
+    };
+    let length_max = declared.unwrap_or(bytes_max);
+    let reserved = BYTES_AT_FIRST.min(length_max);
+    let mut share = quota.take(reserved).ok_or(BodyError::Overloaded)?;
+    let mut bytes = Vec::with_capacity(reserved);
+    let mut pieces = Pieces::new(limits);
+    while !body.is_end_stream() {
+        let Some(piece) = next_piece(&mut pieces, body).await? else { break };
+        let length = bytes.len() + piece.len();
+        if length > bytes_max {
+            return Err(too_large);
+        }
+        if length > bytes.capacity() {
+            // Once a good part of it is there, the rest is likely to follow.
+            let growth = if length >= length_max / 8 { length_max } else { bytes.capacity() * 2 };
+            let capacity = length.max(growth).min(length_max);
+            if !share.grow(capacity - bytes.capacity()) {
+                return Err(BodyError::Overloaded);
+            }
+            bytes.reserve_exact(capacity - bytes.len());
+        }
+        bytes.extend_from_slice(&piece);
+    }
+    Ok(WholeBody { bytes: Bytes::from(bytes.into_boxed_slice()), share })
+}
+
+async fn next_piece<B: Body<Data = Bytes> + Unpin>(
+    pieces: &mut Pieces,
+    body: &mut B,
+) -> Result<Option<Bytes>, BodyError> {
+    loop {
+        match timeout(pieces.patience(), body.frame()).await {
+            Err(_) => return Err(BodyError::TooSlow),
+            Ok(None) => return Ok(None),
+            Ok(Some(Err(_))) => return Err(BodyError::Broken),
+            // Trailers carry nothing that this API knows.
+            Ok(Some(Ok(frame))) => {
+                if let Ok(piece) = frame.into_data() {
+                    pieces.note(piece.len());
+                    return Ok(Some(piece));
+                }
+            }
+        }
+    }
+}
+
+async fn drain(mut incoming: Incoming) {
+    let mut drained = 0;
+    while drained < DRAIN_BYTES_MAX
+        && let Some(Ok(frame)) = incoming.frame().await
+    {
+        drained += frame.data_ref().map_or(0, |piece| piece.len() as u64);
+    }
+}

@@ -1,0 +1,307 @@
+//! Listening, connections and their limits, and the orderly end.
+//!
+//! HTTP/1.1 and HTTP/2 with prior knowledge share a port. What hyper does not bound is bounded here:
+//! the number of connections, silence, slow heads, and clients that do not take their answers.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::response::Response;
+use http::header::{CONNECTION, CONTENT_LENGTH, HeaderValue};
+use http::{Method, Request, Version};
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
+use kvapi::ProblemCode;
+use kvapi::watch::WATCH_PATH;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+
+use super::app::App;
+use super::dispatch::{Arrival, HttpServer};
+use super::slots::{Place, Slots};
+use super::watchdog::{Activity, Verdict, Watchdog, Watched};
+use crate::frontend::accept::{enter, farewell, pause_after, raised};
+use crate::frontend::limits::{
+    FAREWELL, HEAD_BYTES_MAX, REFUSALS_AT_ONCE_MAX, STREAMS_PER_CONNECTION_MAX,
+};
+use crate::frontend::quotas::{ConnectionQuotas, Quota};
+use crate::frontend::rejection::refuse;
+use crate::observability::log_once::LogOnce;
+use crate::observability::metrics::Closed;
+
+/// Pings on a silent HTTP/2 connection, and how long their answers may take.
+const HTTP2_PING: Duration = Duration::from_secs(20);
+/// One part in so many of all places is kept free, if need be by ending connections that nobody uses.
+const RESERVE: usize = 16;
+/// Time to tell a client that there are too many connections.
+const REFUSAL_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// Serves connections until `stop` holds true, then lets requests under way end, within a bound.
+///
+/// Returns when no connection is left.
+pub async fn serve(listener: TcpListener, face: Arc<HttpServer>, stop: watch::Receiver<bool>) {
+    let builder = Arc::new(builder());
+    let app = Arc::clone(&face.app);
+    let connections = Quota::new(app.limits().connections_max);
+    let refusals = Quota::new(REFUSALS_AT_ONCE_MAX);
+    let accepts = LogOnce::default();
+    let mut tasks = JoinSet::new();
+    let mut farewell = pin!(farewell(stop.clone()));
+    let (close, closing) = watch::channel(false);
+    let mut places = Slots::default();
+    let mut admit = |stream: TcpStream, tasks: &mut JoinSet<()>| {
+        let builder = Arc::clone(&builder);
+        let face = Arc::clone(&face);
+        // Somebody has to leave before there is no place for the next, since that may take a moment.
+        let most = app.limits().connections_max;
+        if connections.used() + 1 + most / RESERVE >= most {
+            places.make_room();
+        }
+        if let Some(place) = connections.take(1) {
+            let (stop, closing) = (stop.clone(), closing.clone());
+            let (activity, leave) = (Arc::<Activity>::default(), Arc::new(Notify::new()));
+            let signals = Signals {
+                stop,
+                closing,
+                leave: Arc::clone(&leave),
+                activity: Arc::clone(&activity),
+            };
+            let task = tasks.spawn(async move {
+                let _counted = Counted::new(&face.app);
+                connection(stream, &face, &builder, signals).await;
+                drop(place);
+            });
+            places.add(Place { since: Instant::now(), task, activity, leave });
+        } else {
+            app.metrics().http.note_closed(Closed::Refused);
+            if let Some(place) = refusals.take(1) {
+                tasks.spawn(async move {
+                    // The time is up for both, whatever comes of it.
+                    let _ = timeout(REFUSAL_TIME_MAX, turn_away(stream, &face, &builder)).await;
+                    drop(place);
+                });
+            }
+        }
+    };
+    loop {
+        let accepted = tokio::select! {
+            () = &mut farewell => break,
+            accepted = listener.accept() => accepted,
+            // Finished connections are let go of as they end.
+            Some(_) = tasks.join_next() => continue,
+        };
+        match accepted {
+            Ok((stream, _)) => {
+                accepts.succeeded(&());
+                admit(stream, &mut tasks);
+            }
+            Err(error) => pause_after(&error, &accepts).await,
+        }
+    }
+    // Whoever is sent away now does not come back to a node that is about to go.
+    waiting(listener).into_iter().for_each(|stream| admit(stream, &mut tasks));
+    close.send_replace(true);
+    let all_ended = async { while tasks.join_next().await.is_some() {} };
+    if timeout(app.limits().drain_timeout, all_ended).await.is_err() {
+        tracing::info!(
+            "closed {} connections that did not finish within drain_timeout",
+            tasks.len()
+        );
+        tasks.shutdown().await;
+    }
+}
+
+/// Counts a connection for as long as it is open.
+struct Counted<'a>(&'a App);
+
+impl<'a> Counted<'a> {
+    fn new(app: &'a App) -> Self {
+        app.metrics().http.note_opened();
+        Self(app)
+    }
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.metrics().http.note_ended();
+    }
+}
+
+/// What a connection is told, and where it says what happens.
+struct Signals {
+    stop: watch::Receiver<bool>,
+    closing: watch::Receiver<bool>,
+    leave: Arc<Notify>,
+    activity: Arc<Activity>,
+}
+
+/// Ends listening, and returns who has connected already: they may have sent their requests, and would not know what
+/// became of them.
+fn waiting(listener: TcpListener) -> Vec<TcpStream> {
+    let Ok(listener) = listener.into_std() else { return Vec::new() };
+    let accept = || {
+        let (stream, _) = listener.accept().ok()?;
+        stream.set_nonblocking(true).ok()?;
+        TcpStream::from_std(stream).ok()
+    };
+    std::iter::from_fn(accept).collect()
+}
+
+fn builder() -> Builder<TokioExecutor> {
+    let mut builder = Builder::new(TokioExecutor::new());
+    builder
+        .http1()
+        // A client may close its side after it sent a request and still wait for the answer.
+        .half_close(true)
+        // Gathering the answers to pipelined requests would lose the last one before bad input.
+        .pipeline_flush(false)
+        .max_buf_size(HEAD_BYTES_MAX)
+        // The watchdog bounds the time for heads; a timer per request would cost more.
+        .header_read_timeout(None);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
+        .max_header_list_size(u32::try_from(HEAD_BYTES_MAX).expect("a small constant"))
+        .keep_alive_interval(HTTP2_PING)
+        .keep_alive_timeout(HTTP2_PING);
+    builder
+}
+
+/// Serves one connection to its end.
+async fn connection(
+    stream: TcpStream,
+    face: &Arc<HttpServer>,
+    builder: &Builder<TokioExecutor>,
+    Signals { stop, closing, leave, activity }: Signals,
+) {
+    // Fails only for a connection that is gone already.
+    let _ = stream.set_nodelay(true);
+    let address = stream.peer_addr().ok();
+    let Some((stream, entrance)) = enter(stream, &face.app).await else { return };
+    let arrival = Arc::new(Arrival { entrance, address, quotas: ConnectionQuotas::default() });
+    let app = &*face.app;
+    let mut watchdog = Watchdog::new(Arc::clone(&activity), app.limits(), Instant::now());
+    let mut ticks = interval(watchdog.interval());
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let io = TokioIo::new(Watched::new(stream, Arc::clone(&activity)));
+    let service = service_fn(|mut request: Request<Incoming>| {
+        let is_multiplexed = request.version() == Version::HTTP_2;
+        let open = activity.begin(is_multiplexed);
+        let (face, arrival) = (Arc::clone(face), Arc::clone(&arrival));
+        let is_last = *stop.borrow() && !is_multiplexed;
+        if request.uri().path() == WATCH_PATH {
+            // Its answer goes on when this is done.
+            let open = Arc::new(activity.begin(is_multiplexed));
+            request.extensions_mut().insert(open);
+        }
+        let is_cut = !is_multiplexed && activity.first_line().was_cut(&request);
+        async move {
+            let mut answer = if is_cut {
+                refused(&face, ProblemCode::MalformedKey, "encode `#` as `%23` in a path")
+            } else if lacks_length(&request) {
+                let detail = "an HTTP/1.0 request with a body requires `Content-Length`";
+                refused(&face, ProblemCode::MalformedRequest, detail)
+            } else {
+                face.answer(request, &arrival).await
+            };
+            if is_last {
+                answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+            }
+            drop(open);
+            Ok::<_, Infallible>(answer)
+        }
+    });
+    let mut closing = pin!(async {
+        raised(closing).await;
+        if activity.is_silent() {
+            // Its first request may be here and not have been read yet.
+            sleep(FAREWELL).await;
+        }
+    });
+    let mut connection = pin!(builder.serve_connection(io, service));
+    let mut is_ending = false;
+    loop {
+        tokio::select! {
+            biased;
+            ended = connection.as_mut() => {
+                if let Err(error) = ended {
+                    tracing::debug!(%error, "a connection ended early");
+                }
+                return;
+            }
+            _ = ticks.tick() => match watchdog.judge(Instant::now()) {
+                Verdict::Keep => {}
+                Verdict::Close(Closed::Idle) if !is_ending => {
+                    app.metrics().http.note_closed(Closed::Idle);
+                    is_ending = true;
+                    connection.as_mut().graceful_shutdown();
+                }
+                Verdict::Close(reason) => {
+                    app.metrics().http.note_closed(reason);
+                    tracing::debug!(?reason, "closed a connection");
+                    return;
+                }
+            },
+            () = leave.notified(), if !is_ending => {
+                app.metrics().http.note_closed(Closed::Idle);
+                is_ending = true;
+                watchdog.shorten_idle_timeout(FAREWELL);
+                connection.as_mut().graceful_shutdown();
+            }
+            () = &mut closing, if !is_ending => {
+                is_ending = true;
+                connection.as_mut().graceful_shutdown();
+            }
+        }
+    }
+}
+
+/// Whether nobody can tell if a body follows: hyper takes it that none does, and a value would be lost.
+fn lacks_length(request: &Request<Incoming>) -> bool {
+    request.version() == Version::HTTP_10
+        && matches!(*request.method(), Method::PUT | Method::POST)
+        && !request.headers().contains_key(CONTENT_LENGTH)
+}
+
+/// An answer without a look at the request, after which the connection ends.
+fn refused(face: &HttpServer, code: ProblemCode, detail: &str) -> Response {
+    let mut answer = Response::default();
+    face.app.write_problem(refuse(code, detail), &mut answer);
+    answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    answer
+}
+
+/// Tells a client that there are too many connections, whatever it asks.
+async fn turn_away(stream: TcpStream, face: &Arc<HttpServer>, builder: &Builder<TokioExecutor>) {
+    let service = service_fn(|_: Request<Incoming>| {
+        let answer = refused(face, ProblemCode::Overloaded, "too many connections are open");
+        async move { Ok::<_, Infallible>(answer) }
+    });
+    let Some((stream, _)) = enter(stream, &face.app).await else { return };
+    // The client is told or not; there is nobody else to tell.
+    let _ = builder.serve_connection(TokioIo::new(stream), service).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn who_has_connected_before_the_end_is_served() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut clients = Vec::new();
+        for _ in 0..3 {
+            clients.push(TcpStream::connect(address).await.unwrap());
+        }
+        assert_eq!(waiting(listener).len(), clients.len());
+        TcpStream::connect(address).await.unwrap_err();
+    }
+}

@@ -1,0 +1,79 @@
+//! Keeps pages of other sites out. A browser sends whatever a page tells it to, also to a node that only its own machine
+//! can reach; but it always says by which name it reached the node, and from which page.
+
+use std::net::IpAddr;
+
+use http::header::{HOST, HeaderValue, ORIGIN};
+use http::request::Parts;
+use kvapi::ProblemCode;
+
+use super::app::App;
+use crate::frontend::rejection::{Refusal, refuse};
+
+/// Refuses a request that reached the node by a name that is not its own, or that comes from a page of another site.
+pub fn check(app: &App, head: &Parts) -> Result<(), Refusal> {
+    let authority = head.uri.authority().map(|authority| authority.as_str());
+    let host = authority.or_else(|| text(head.headers.get(HOST)));
+    // Browsers always send one.
+    let Some(host) = host else { return Ok(()) };
+    if !is_own(app, host_of(host)) {
+        let detail =
+            format!("unknown host name {:?}: allow it with `kvnode --host-names`", host_of(host));
+        return Err(refuse(ProblemCode::ForeignSite, detail));
+    }
+    let foreign = || Err(refuse(ProblemCode::ForeignSite, "cross-site requests are not allowed"));
+    let Some(origin) = head.headers.get(ORIGIN) else {
+        // Pictures and scripts have none. A link that somebody follows is no request of the page.
+        let says = |name: &str, word: &str| text(head.headers.get(name)) == Some(word);
+        let is_foreign =
+            says("sec-fetch-site", "cross-site") && !says("sec-fetch-mode", "navigate");
+        return if is_foreign { foreign() } else { Ok(()) };
+    };
+    let site = text(Some(origin)).and_then(|origin| origin.split_once("://"));
+    if site.is_some_and(|(_, site)| site.eq_ignore_ascii_case(host)) {
+        return Ok(());
+    }
+    foreign()
+}
+
+fn text(value: Option<&HeaderValue>) -> Option<&str> {
+    // What is no text is nobody's name.
+    value.map(|value| value.to_str().unwrap_or("?"))
+}
+
+/// An authority without its port.
+fn host_of(authority: &str) -> &str {
+    match authority.rsplit_once(':') {
+        Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
+        _ => authority,
+    }
+}
+
+/// Whether a node may be reached by this name. Nobody else can have an address, nor `localhost`; any other name may lead
+/// here by the word of whoever owns it.
+fn is_own(app: &App, host: &str) -> bool {
+    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    if bare.parse::<IpAddr>().is_ok() || host.eq_ignore_ascii_case("localhost") {
+        return true;
+    }
+    let is_named = |name: &str| name.eq_ignore_ascii_case(host);
+    app.host_names().iter().any(|name| is_named(name))
+        || app.service().view().is_some_and(|view| {
+            let mut nodes = view.state.nodes.values().map(|node| &node.registration);
+            nodes.any(|node| is_named(host_of(&node.client_address)))
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_port_is_no_part_of_a_name() {
+        for (authority, host) in
+            [("n1:7400", "n1"), ("n1", "n1"), ("[::1]:7400", "[::1]"), ("[::1]", "[::1]"), ("", "")]
+        {
+            assert_eq!(host_of(authority), host);
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! The header `KV-Cluster`: a request that is meant for another cluster or history is not executed.
+
+use http::HeaderMap;
+use kvapi::ProblemCode;
+use kvapi::history::{History, KV_CLUSTER};
+use kvcore::ClusterId;
+use kvcore::cluster::ClusterState;
+
+use super::app::App;
+use crate::frontend::rejection::{Refusal, not_initialised, refuse};
+
+/// This node's cluster and history, if it has any.
+pub fn current(app: &App) -> Option<History> {
+    let view = app.service().view()?;
+    Some(History::new(view.state.cluster.0, Some(recoveries(&view.state))))
+}
+
+/// A recovery of the membership service alone loses no key.
+fn recoveries(state: &ClusterState) -> u64 {
+    state.recoveries.iter().filter(|recovery| !recovery.survivors.is_empty()).count() as u64
+}
+
+/// Rejects a request that names another cluster or history.
+pub fn require(app: &App, headers: &HeaderMap) -> Result<(), Refusal> {
+    let Some(header) = headers.get(KV_CLUSTER) else { return Ok(()) };
+    let malformed = "`KV-Cluster` must be a cluster ID, optionally followed by `.RECOVERIES`";
+    let wanted =
+        History::parse(header).ok_or_else(|| refuse(ProblemCode::MalformedRequest, malformed))?;
+    let view = app.service().view().ok_or_else(not_initialised)?;
+    let (node, cluster) = (app.service().node_name(), view.state.cluster);
+    let conflict = |detail| Err(refuse(ProblemCode::Conflict, detail));
+    let here = recoveries(&view.state);
+    match wanted.recoveries {
+        _ if wanted.cluster != cluster.0 => {
+            let wanted = ClusterId(wanted.cluster);
+            conflict(format!(
+                "node {node} belongs to cluster {cluster}, but the request is for cluster {wanted}"
+            ))
+        }
+        Some(wanted) if wanted < here => conflict(format!(
+            "cluster {cluster} has been recovered from a lost majority, and may have lost acknowledged writes"
+        )),
+        Some(wanted) if wanted > here => Err(refuse(
+            ProblemCode::NoLeader,
+            format!("node {node} has not learned of the last recovery"),
+        )),
+        Some(_) | None => Ok(()),
+    }
+}

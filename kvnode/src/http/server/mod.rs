@@ -1,0 +1,19 @@
+//! What every HTTP request passes through: connections, routes, bodies and problems.
+
+pub mod app;
+pub mod audit;
+mod authorization;
+pub(crate) mod body;
+pub mod connections;
+mod cross_site;
+pub mod dispatch;
+pub(crate) mod extract;
+mod first_line;
+mod history;
+pub mod problem;
+pub(crate) mod responses;
+mod routes;
+mod slots;
+mod slow;
+pub(crate) mod values;
+pub(crate) mod watchdog;

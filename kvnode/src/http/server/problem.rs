@@ -1,0 +1,231 @@
+//! The problem codes of errors that only HTTP requests can meet.
+
+use axum::response::{IntoResponse, Response};
+use http::Uri;
+use kvapi::problem::{Outcome, Retry};
+use kvapi::{ConditionError, KeyPathError, Problem, ProblemCode};
+use kvcore::cluster::ClusterRefusal;
+use kvcore::decisions::bootstrap::InitError;
+use placement::PlanRefusal;
+
+use crate::control::commands::CommandError;
+use crate::frontend::rejection::{Refusal, chain, of_request, refuse};
+use crate::rpc::error::RequestError;
+use crate::service::TransferError;
+use crate::status::draft::DraftRefusal;
+use crate::status::plans::{name_of, with_names};
+use crate::view::View;
+
+/// Seconds after which a client that was told to come back should.
+pub const RETRY_AFTER_SECONDS: u32 = 1;
+
+/// Characters of an unknown path that are repeated.
+const PATH_SHOWN_MAX: usize = 128;
+
+/// As a response it only carries its problem: [`HttpServer`](super::dispatch::HttpServer) writes all of them out.
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        let mut answer = Response::default();
+        answer.extensions_mut().insert(self);
+        answer
+    }
+}
+
+/// For a path that the API does not have.
+pub async fn no_such_path(uri: Uri) -> Refusal {
+    let shown: String = uri.path().chars().take(PATH_SHOWN_MAX).collect();
+    refuse(ProblemCode::NoSuchRoute, format!("unknown API path `{shown}`"))
+}
+
+/// For a method that a path does not have; `Allow` names those that it has.
+#[must_use]
+pub fn method_not_allowed() -> Refusal {
+    refuse(ProblemCode::MethodNotAllowed, "method not allowed for this path")
+}
+
+/// What to do about an empty node whose seed belongs to a cluster.
+pub const SEED_HINT: &str = "run `kvctl status` on the seed's node, and `kvctl recover` there if its cluster has lost its majority";
+
+/// Maps the errors of founding a cluster.
+#[must_use]
+pub fn of_init(error: InitError) -> Refusal {
+    let detail = chain(&error);
+    let problem = |code| Problem::new(code, detail);
+    Refusal::from(match error {
+        InitError::Unreachable { address: _, reason: _ } => problem(ProblemCode::NodeUnreachable),
+        InitError::SameNode { first: _, second: _ } | InitError::Impossible(_) => {
+            problem(ProblemCode::MalformedRequest)
+        }
+        InitError::NameTaken { name: _, first: _, second: _ } => problem(ProblemCode::NameTaken),
+        InitError::OtherCluster { address: _, theirs: _, ours: _ } => {
+            problem(ProblemCode::Conflict)
+        }
+        InitError::NotAFounder { address: _, node: _, cluster: _ } => {
+            problem(ProblemCode::Conflict)
+                .with_hint("`kvctl join`, or `kvctl recover` if the cluster has lost its majority")
+        }
+        InitError::Stranger { address: _, cluster: _ }
+        | InitError::TooLate { cluster: _, epoch: _, address: _ } => {
+            problem(ProblemCode::Conflict).with_hint("kvctl join NODE --now")
+        }
+        InitError::Seed(_) => problem(ProblemCode::Conflict).with_hint(SEED_HINT),
+        InitError::Refused { address: _, cluster: _, reason: _ } => problem(ProblemCode::Conflict),
+        InitError::Interrupted { cluster: _, accepted: _, founders: _, address: _, reason: _ } => {
+            problem(ProblemCode::OutcomeUnknown)
+                .with_outcome(Outcome::Unknown, Retry::Safe)
+                .with_hint("kvctl init, with the same nodes")
+        }
+    })
+}
+
+/// Maps the errors of moving a leadership.
+#[must_use]
+pub fn of_transfer(error: TransferError, view: Option<&View>) -> Refusal {
+    let detail = error.to_string();
+    let problem = |code| Problem::new(code, detail);
+    Refusal::from(match error {
+        TransferError::NoSuchNode { name: _ } => {
+            problem(ProblemCode::NoSuchNode).with_hint("kvctl node ls")
+        }
+        TransferError::NoSuchPartition { partition } => {
+            problem(ProblemCode::NoSuchPartition).with_partition(partition)
+        }
+        TransferError::NotAnOwner { name: _, partition } => {
+            problem(ProblemCode::Conflict).with_partition(partition).with_hint("kvctl ring show")
+        }
+        // A leadership that moves twice is no harm.
+        TransferError::Request(RequestError::OutcomeUnknown) => {
+            problem(ProblemCode::OutcomeUnknown).with_outcome(Outcome::Unknown, Retry::Safe)
+        }
+        TransferError::Request(error) => return of_request(error, view),
+    })
+}
+
+/// Maps the errors of operators' orders. The view puts names to the nodes.
+#[must_use]
+pub fn of_order(error: &CommandError, view: Option<&View>) -> Refusal {
+    let detail = view.map_or_else(|| error.to_string(), |view| with_names(error, view));
+    let problem = |code| Problem::new(code, detail.clone());
+    let broken = |rule: &str| {
+        Problem::new(ProblemCode::PlanRefused, format!("{rule}: {detail}")).with_rule(rule)
+    };
+    Refusal::from(match error {
+        CommandError::Request(error) => return of_request(error.clone(), view),
+        CommandError::Cluster(refusal) => return of_cluster(refusal, &detail, view),
+        CommandError::Draft(refusal) => {
+            let problem = broken(refusal.rule());
+            match refusal {
+                DraftRefusal::Rule(
+                    PlanRefusal::UnknownNode { .. } | PlanRefusal::AlreadyMember { .. },
+                ) => problem.with_hint("kvctl node ls"),
+                DraftRefusal::Rule(
+                    PlanRefusal::DuplicateChange { .. } | PlanRefusal::TooManyChanges { .. },
+                ) => problem.with_hint("kvctl plan show"),
+                DraftRefusal::Rule(_) | DraftRefusal::DiskSpace { .. } => problem,
+            }
+        }
+        CommandError::NoSuchNode { name: _ } => {
+            problem(ProblemCode::NoSuchNode).with_hint("kvctl node ls")
+        }
+        CommandError::Replaceable { name } => {
+            broken("already-member").with_hint(format!("kvctl replace {name}"))
+        }
+        CommandError::NoReplacement { name: _ } => problem(ProblemCode::NoSuchNode),
+        CommandError::NoPlan => problem(ProblemCode::NoSuchPlan).with_hint("kvctl migrate ls"),
+        CommandError::Stale(_) => problem(ProblemCode::StalePlan).with_hint("kvctl plan show"),
+        CommandError::OthersGone { gone: _ } => {
+            problem(ProblemCode::StalePlan).with_hint("kvctl recover")
+        }
+        CommandError::NotUpgraded { nodes: _ }
+        | CommandError::Needed { .. }
+        | CommandError::StillReached { .. } => {
+            problem(ProblemCode::Conflict).with_hint("kvctl status")
+        }
+        CommandError::Malformed { reason: _ } => problem(ProblemCode::MalformedRequest),
+        CommandError::Interrupted { reason: _ } => {
+            problem(ProblemCode::Internal).with_outcome(Outcome::NotApplied, Retry::Safe)
+        }
+    })
+}
+
+/// Maps the refusals of group 0.
+fn of_cluster(refusal: &ClusterRefusal, detail: &str, view: Option<&View>) -> Refusal {
+    let problem = |code| Problem::new(code, detail);
+    let broken = |rule: &str| {
+        Problem::new(ProblemCode::PlanRefused, format!("{rule}: {detail}")).with_rule(rule)
+    };
+    Refusal::from(match refusal {
+        ClusterRefusal::NotDown { node } => {
+            let member = view.filter(|view| view.state.ring.topology().get(*node).is_some());
+            let is_staged =
+                |view: &&View| view.state.draft.iter().any(|change| change.lost() == Some(*node));
+            match member {
+                Some(view) if is_staged(&view) => broken("live-node").with_hint("kvctl plan clear"),
+                Some(view) => {
+                    broken("live-node").with_hint(format!("kvctl drain {}", name_of(view, *node)))
+                }
+                None => broken("live-node"),
+            }
+        }
+        ClusterRefusal::Unprotected { rule, reason: _ } => broken(rule),
+        ClusterRefusal::NameTaken { .. } | ClusterRefusal::NameLeaving { .. } => {
+            problem(ProblemCode::NameTaken)
+        }
+        ClusterRefusal::StaleEpoch { .. } | ClusterRefusal::StaleDraft => {
+            problem(ProblemCode::StalePlan).with_hint("kvctl plan show")
+        }
+        ClusterRefusal::NoSuchPlan { .. } => {
+            problem(ProblemCode::NoSuchPlan).with_hint("kvctl migrate ls")
+        }
+        ClusterRefusal::NoSuchNode { .. } => {
+            problem(ProblemCode::NoSuchNode).with_hint("kvctl node ls")
+        }
+        ClusterRefusal::Barred { .. } => problem(ProblemCode::Barred),
+        ClusterRefusal::PlanUnderWay { .. } => {
+            problem(ProblemCode::PlanUnderWay).with_hint("kvctl migrate watch")
+        }
+        ClusterRefusal::WrongPhase { phase, .. } => {
+            problem(ProblemCode::WrongPhase).with_hint(match phase.as_str() {
+                "published" => "kvctl migrate rollback",
+                "moving" => "kvctl migrate cancel",
+                _ => "kvctl migrate ls",
+            })
+        }
+        ClusterRefusal::StagedAlready { .. } | ClusterRefusal::DraftFull => {
+            problem(ProblemCode::Conflict).with_hint("kvctl plan show")
+        }
+        ClusterRefusal::LevelTooLow { .. } => {
+            problem(ProblemCode::Conflict).with_hint("kvctl upgrade finish")
+        }
+        ClusterRefusal::StillNeeded { .. }
+        | ClusterRefusal::HasMajority { .. }
+        | ClusterRefusal::NoSuchReplica { .. } => {
+            problem(ProblemCode::Conflict).with_hint("kvctl status")
+        }
+        ClusterRefusal::LevelNotAsked { .. }
+        | ClusterRefusal::ZoneInUse { .. }
+        | ClusterRefusal::InRing { .. }
+        | ClusterRefusal::IllegalRing { .. }
+        | ClusterRefusal::TooManyRateLimits
+        | ClusterRefusal::TooManyTokens
+        | ClusterRefusal::TokenNameTaken { .. }
+        | ClusterRefusal::NotReady { .. } => problem(ProblemCode::Conflict),
+    })
+}
+
+/// Maps the errors of key paths.
+#[must_use]
+pub fn of_key(error: KeyPathError) -> Refusal {
+    let code = match error {
+        KeyPathError::Empty => ProblemCode::EmptyKey,
+        KeyPathError::TooLong { bytes: _ } => ProblemCode::KeyTooLong,
+        KeyPathError::BadEscape { at: _ } | KeyPathError::BadBase64 => ProblemCode::MalformedKey,
+    };
+    refuse(code, error.to_string())
+}
+
+/// Maps the errors of condition headers.
+#[must_use]
+pub fn of_condition(error: ConditionError) -> Refusal {
+    refuse(ProblemCode::MalformedCondition, error.to_string())
+}

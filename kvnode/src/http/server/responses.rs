@@ -1,0 +1,43 @@
+//! Values on their way to clients, which may take them as slowly as they like.
+
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use http::Extensions;
+use http::header::{CONTENT_TYPE, HeaderValue};
+use serde::Serialize;
+
+use super::app::App;
+use crate::frontend::limits::LARGE_ANSWER_BYTES;
+use crate::frontend::quotas::{Quotas, Share};
+use crate::frontend::rejection::{Refusal, too_many};
+
+/// A value that counts against the memory for answers until its client took it. Small ones do not, where a connection has
+/// one at a time.
+pub fn counted(app: &App, extensions: &Extensions, value: Bytes) -> Result<Bytes, Refusal> {
+    if value.len() < LARGE_ANSWER_BYTES && extensions.get::<std::sync::Arc<Quotas>>().is_none() {
+        return Ok(value);
+    }
+    let share = app.quotas_of(extensions).answers.take(value.len()).ok_or_else(too_many)?;
+    Ok(held(value, share))
+}
+
+/// A document with values that were counted before.
+pub fn document(document: &impl Serialize, share: Share) -> Response {
+    let json = serde_json::to_vec(document).expect("documents have only strings and numbers");
+    let json = held(json.into(), share);
+    ([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], json).into_response()
+}
+
+/// Bytes that give a share back when they are gone.
+fn held(bytes: Bytes, share: Share) -> Bytes {
+    struct Held {
+        bytes: Bytes,
+        _share: Share,
+    }
+    impl AsRef<[u8]> for Held {
+        fn as_ref(&self) -> &[u8] {
+            &self.bytes
+        }
+    }
+    Bytes::from_owner(Held { bytes, _share: share })
+}

@@ -1,0 +1,209 @@
+//! All calls but those on a key: where each is answered, and, made from the same handlers, the description of the
+//! API.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::routing::get;
+use bytes::Bytes;
+use http::Method;
+use http::header::{CONTENT_TYPE, HeaderValue};
+use kvapi::Problem;
+use kvapi::contents::PartitionHead;
+use kvapi::headers::{
+    CONTENT_TYPE_PROBLEM, KV_CONSISTENCY, KV_PARTITION, KV_RING_EPOCH, KV_ROUTE, KV_SERVED_BY,
+    KV_STALENESS_MS,
+};
+use kvapi::watch::{KeyChange, Progress};
+use serde_json::{Value, json};
+use utoipa::OpenApi;
+use utoipa::openapi::path::Operation;
+use utoipa::openapi::{ContentBuilder, InfoBuilder, PathItem, Ref, Response, ResponseBuilder};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::app::App;
+use super::authorization::need_of;
+use super::extract::{NoParams, Params};
+use super::problem::{method_not_allowed, no_such_path};
+use crate::frontend::auth::Need;
+use crate::http::admin::{
+    backup, cluster, compaction, hot_keys, maintenance, plans, probes, rate_limits, recovery,
+    scrub, tokens, ui,
+};
+use crate::http::kv::{batch, keys, ring, scan, watch};
+
+/// The paths that end in a key, each with its twin for keys in base64url.
+const KEY_PATHS: [(&str, &str); 2] =
+    [("/v1/kv/{key}", "/v1/kv64/{key}"), ("/v1/locate/{key}", "/v1/locate64/{key}")];
+/// Canonical base64url: the spare bits of the last character are zero.
+const BASE64_URL: &str =
+    "^([A-Za-z0-9_-]{4})*([A-Za-z0-9_-][AQgw]|[A-Za-z0-9_-]{2}[AEIMQUYcgkosw048])?$";
+
+/// The calls on a key, which no router sees, and what problems and the parts of streams look like.
+#[derive(OpenApi)]
+#[openapi(
+    paths(keys::get, keys::put, keys::change, keys::delete, ring::locate),
+    components(schemas(Problem, PartitionHead, KeyChange, Progress))
+)]
+struct KeyCalls;
+
+/// The calls over this state.
+pub fn router(app: Arc<App>) -> Router {
+    let (router, api) = calls(Arc::clone(&app));
+    let page = Router::new()
+        .route("/ui", get(ui::redirect))
+        .route(ui::PAGE_PATH, get(ui::page))
+        .route(ui::LIVE_PATH, get(ui::live))
+        .route(ui::STYLE_PATH, get(ui::style))
+        .route(ui::SCRIPT_PATH, get(ui::script))
+        .with_state(app);
+    let description = Bytes::from(described(api));
+    let document = async move |_: Params<NoParams>| {
+        ([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], description.clone())
+    };
+    // What the contract has and this version does not.
+    router
+        .merge(page)
+        .route("/openapi.json", get(document))
+        .fallback(no_such_path)
+        .method_not_allowed_fallback(async || method_not_allowed())
+}
+
+/// The calls that this version has, and their description.
+fn calls(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
+    OpenApiRouter::with_openapi(KeyCalls::openapi())
+        .routes(routes!(ring::ring))
+        .routes(routes!(scan::scan))
+        .routes(routes!(batch::batch))
+        .routes(routes!(watch::watch, watch::watch_from))
+        .routes(routes!(probes::live))
+        .routes(routes!(probes::ready))
+        .routes(routes!(probes::version))
+        .routes(routes!(probes::metrics))
+        .routes(routes!(cluster::node))
+        .routes(routes!(cluster::status))
+        .routes(routes!(cluster::ring_history))
+        .routes(routes!(cluster::partitions))
+        .routes(routes!(hot_keys::hot_keys))
+        .routes(routes!(cluster::init))
+        .routes(routes!(cluster::transfer))
+        .routes(routes!(plans::draft))
+        .routes(routes!(plans::stage))
+        .routes(routes!(plans::clear))
+        .routes(routes!(plans::apply))
+        .routes(routes!(plans::remove_node))
+        .routes(routes!(plans::migrations))
+        .routes(routes!(plans::why))
+        .routes(routes!(plans::act))
+        .routes(routes!(plans::settings, plans::configure))
+        .routes(routes!(rate_limits::rate_limits, rate_limits::set_rate_limit))
+        .routes(routes!(tokens::tokens, tokens::create))
+        .routes(routes!(tokens::revoke))
+        .routes(routes!(recovery::preview, recovery::recover))
+        .routes(routes!(scrub::scrub_status, scrub::start_scrub))
+        .routes(routes!(scrub::repair_copies))
+        .routes(routes!(compaction::compaction_status, compaction::start_compaction))
+        .routes(routes!(backup::contents, backup::restore))
+        .routes(routes!(maintenance::maintain))
+        .routes(routes!(maintenance::set_read_only))
+        .routes(routes!(maintenance::finish_upgrade))
+        .with_state(app)
+        .split_for_parts()
+}
+
+/// The description as JSON, with what holds for all calls.
+fn described(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
+    api.info = InfoBuilder::new()
+        .title("ringkv")
+        .version(env!("CARGO_PKG_VERSION"))
+        .description(Some(format!(
+            "`{{key}}` is the rest of the path: percent-encoded raw bytes under `kv`, base64url \
+             without padding under `kv64`. Every response has the `{KV_RING_EPOCH}` header. \
+             Responses for a key also have `{KV_PARTITION}` and `{KV_SERVED_BY}`, and stale reads \
+             add `{KV_CONSISTENCY}` and `{KV_STALENESS_MS}`. Send `{KV_ROUTE}: direct` to disable \
+             forwarding. Errors are problem details (RFC 9457) with a stable `code` and the \
+             `outcome` of the request."
+        )))
+        .build();
+    for (raw, base64) in KEY_PATHS {
+        let item = api.paths.paths.get(raw).cloned().expect("the calls on keys are described");
+        api.paths.paths.insert(base64.to_owned(), item);
+    }
+    for (path, item) in &mut api.paths.paths {
+        let encoding = if path.contains("64/") { "_base64" } else { "" };
+        for (method, operation) in operations(item) {
+            operation.responses.responses.insert("default".to_owned(), problem().into());
+            if need_of(&Method::GET, path) == Some(Need::Nothing) {
+                operation.security = Some(Vec::new());
+            }
+            // Handlers serve several methods and paths, and generated clients want a name for each.
+            let name = operation.operation_id.take().unwrap_or_default();
+            operation.operation_id = Some(format!("{method}{name}{encoding}"));
+        }
+    }
+    let mut api = serde_json::to_value(&api).expect("a description has only strings and numbers");
+    api["components"]["securitySchemes"] = json!({"token": {
+        "type": "http",
+        "scheme": "bearer",
+        "description": "An access token, `rk_...`. Required only if the cluster has credentials.",
+    }});
+    api["security"] = json!([{"token": []}, {}]);
+    for (_, base64) in KEY_PATHS {
+        let item = api["paths"][base64].as_object_mut().expect("it was added above");
+        for operation in item.values_mut() {
+            // The key comes first.
+            operation["parameters"][0]["schema"] =
+                json!({"type": "string", "minLength": 2, "pattern": BASE64_URL});
+        }
+    }
+    // utoipa does not pass `deny_unknown_fields` on to the variants of an enum.
+    let changes = api["components"]["schemas"]["ChangeRequest"]["oneOf"].as_array_mut();
+    for change in changes.expect("it is an enum") {
+        change["additionalProperties"] = json!(false);
+    }
+    correct_types(&mut api);
+    api.to_string().into_bytes()
+}
+
+/// utoipa describes an unsigned number as a signed one with a minimum, which halves its range, and a parameter or
+/// body that may be left out as one that may be `null`.
+fn correct_types(part: &mut Value) {
+    let ranges = [("int32", "uint32", u64::from(u32::MAX)), ("int64", "uint64", u64::MAX)];
+    for (signed, unsigned, maximum) in ranges {
+        if part["format"] == signed && part["minimum"].is_u64() && part["maximum"].is_null() {
+            part["format"] = json!(unsigned);
+            part["maximum"] = json!(maximum);
+        }
+    }
+    if let Some(schema) = part.get_mut("schema") {
+        if schema["oneOf"][1]["type"] == "null" {
+            *schema = schema["oneOf"][0].take();
+        } else if let Some(present) = schema["type"].get(0).cloned() {
+            schema["type"] = present;
+        }
+    }
+    match part {
+        Value::Object(fields) => fields.values_mut().for_each(correct_types),
+        Value::Array(items) => items.iter_mut().for_each(correct_types),
+        _ => {}
+    }
+}
+
+/// The operations of a path, with what tells a `HEAD` from the `GET` of the same handler.
+fn operations(item: &mut PathItem) -> impl Iterator<Item = (&'static str, &mut Operation)> {
+    let PathItem { get, head, put, post, delete, .. } = item;
+    let all = [("", get), ("head_", head), ("", put), ("", post), ("", delete)];
+    all.into_iter().filter_map(|(method, operation)| Some((method, operation.as_mut()?)))
+}
+
+fn problem() -> Response {
+    let problem = ContentBuilder::new().schema(Some(Ref::from_schema_name("Problem"))).build();
+    ResponseBuilder::new()
+        .description("An error, identified by its `code`")
+        .content(CONTENT_TYPE_PROBLEM, problem)
+        .build()
+}
+
+#[cfg(test)]
+mod tests;

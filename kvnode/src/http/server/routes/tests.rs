@@ -1,0 +1,60 @@
+use super::*;
+use crate::frontend::limits::ClientLimits;
+use crate::frontend::state::Frontend;
+use crate::http::tests::fake::Fake;
+use crate::observability::metrics::Metrics;
+
+fn description() -> serde_json::Value {
+    let (_, stopping) = tokio::sync::watch::channel(false);
+    let metrics = Arc::new(Metrics::new());
+    let fake = Arc::new(Fake::founded());
+    let frontend = Frontend::new(fake.clone(), ClientLimits::default(), metrics, stopping);
+    let app = App::new(Arc::new(frontend), fake);
+    let (_, api) = calls(Arc::new(app));
+    serde_json::from_slice(&described(api)).expect("JSON")
+}
+
+#[test]
+fn every_call_is_described_with_its_answer_and_its_problems() {
+    let api = description();
+    let paths = api["paths"].as_object().expect("paths");
+    for path in ["/v1/kv/{key}", "/v1/kv64/{key}"] {
+        let methods: Vec<&String> = paths[path].as_object().expect("methods").keys().collect();
+        assert_eq!(methods, ["delete", "get", "head", "post", "put"], "{path}");
+    }
+    let mut names = std::collections::BTreeSet::new();
+    for (path, item) in paths {
+        for (method, operation) in item.as_object().expect("methods") {
+            let name = operation["operationId"].as_str().expect("a name");
+            assert!(names.insert(name), "two operations are called {name}");
+            let what = format!("{method} {path}: {operation}");
+            assert!(operation["summary"].as_str().is_some_and(|it| !it.is_empty()), "{what}");
+            let answers = operation["responses"].as_object().expect("answers");
+            assert!(answers.len() >= 2 && answers.contains_key("default"), "{what}");
+        }
+    }
+}
+
+#[test]
+fn whatever_the_description_refers_to_is_there() {
+    let api = description();
+    let schemas = api["components"]["schemas"].as_object().expect("schemas");
+    let text = api.to_string();
+    for reference in text.split("\"#/components/schemas/").skip(1) {
+        let name = reference.split('"').next().expect("a name");
+        assert!(schemas.contains_key(name), "{name} is referred to and not there");
+    }
+}
+
+#[test]
+fn numbers_headers_and_tokens_are_described_as_they_are_taken() {
+    let api = description();
+    let schemas = &api["components"]["schemas"];
+    assert_eq!(schemas["ApplyRequest"]["properties"]["base_epoch"]["maximum"], u64::MAX);
+    assert_eq!(schemas["BatchOp"]["properties"]["by"]["format"], "int64");
+    let parameters = &api["paths"]["/v1/kv64/{key}"]["put"]["parameters"];
+    assert_eq!(parameters[0]["name"], "key");
+    assert!(!parameters.to_string().contains("null"), "{parameters}");
+    assert_eq!(api["components"]["securitySchemes"]["token"]["scheme"], "bearer");
+    assert_eq!(api["paths"]["/livez"]["get"]["security"], json!([]));
+}

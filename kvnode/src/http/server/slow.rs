@@ -1,0 +1,109 @@
+//! Requests that take long leave a line in the log: what was done, where, how large and for how long,
+//! but neither key nor value.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use axum::response::Response;
+use http::Method;
+use http::header::CONTENT_LENGTH;
+use http::request::Parts;
+use hyper::body::Body;
+use kvapi::headers::{KV_PARTITION, KV_SERVED_BY};
+
+use crate::rpc::timings::WriteTimings;
+
+/// Lines in one second; more would cost what they complain of.
+const LINES_PER_SECOND_MAX: u32 = 10;
+
+/// Counts the lines of a second.
+#[derive(Debug, Default)]
+pub struct SlowRequests {
+    second: Mutex<Option<Second>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Second {
+    began: Instant,
+    requests: u32,
+}
+
+impl SlowRequests {
+    /// Tells of a request that took this long since it was complete, unless too many were told lately.
+    pub fn tell(&self, head: &Parts, answer: &Response, took: Duration) {
+        let Some(untold) = self.admit(Instant::now()) else { return };
+        let header = |name| answer.headers().get(name).and_then(|value| value.to_str().ok());
+        tracing::info!(
+            partition = header(KV_PARTITION).map(tracing::field::display),
+            node = header(KV_SERVED_BY).map(tracing::field::display),
+            status = answer.status().as_u16(),
+            bytes = bytes_of(head, answer),
+            untold = (untold > 0).then_some(untold),
+            "slow request: {} took {:.3} s{}",
+            head.method,
+            took.as_secs_f64(),
+            answer.extensions().get().map(|spent| parts(spent, took)).unwrap_or_default(),
+        );
+    }
+
+    /// Whether there is room for one more line now: then how many requests of the last second with
+    /// any had none.
+    fn admit(&self, now: Instant) -> Option<u32> {
+        let mut second = self.second.lock().unwrap_or_else(PoisonError::into_inner);
+        match second.as_mut() {
+            Some(current) if now.duration_since(current.began) < Duration::from_secs(1) => {
+                current.requests = current.requests.saturating_add(1);
+                (current.requests <= LINES_PER_SECOND_MAX).then_some(0)
+            }
+            last => {
+                let requests = last.map_or(0, |last| last.requests);
+                *second = Some(Second { began: now, requests: 1 });
+                Some(requests.saturating_sub(LINES_PER_SECOND_MAX))
+            }
+        }
+    }
+}
+
+/// Where a write's time went: what the leader did not spend on it, it spent on its way there.
+fn parts(spent: &WriteTimings, took: Duration) -> String {
+    let seconds = |millis: u32| f64::from(millis) / 1000.0;
+    format!(
+        " (queueing {:.3}, syncing {:.3}, replicating {:.3}, applying {:.3})",
+        took.saturating_sub(spent.total()).as_secs_f64(),
+        seconds(spent.syncing_ms),
+        seconds(spent.replicating_ms),
+        seconds(spent.applying_ms),
+    )
+}
+
+/// The length of the value that was sent or asked for.
+fn bytes_of(head: &Parts, answer: &Response) -> Option<u64> {
+    match head.method {
+        Method::PUT => head.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok(),
+        _ => answer.body().size_hint().exact(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_parts_of_a_slow_write_add_up_to_the_whole() {
+        let spent = WriteTimings { syncing_ms: 500, replicating_ms: 1250, applying_ms: 50 };
+        let told = parts(&spent, Duration::from_millis(2000));
+        assert_eq!(told, " (queueing 0.200, syncing 0.500, replicating 1.250, applying 0.050)");
+    }
+
+    #[test]
+    fn ten_slow_requests_a_second_are_told_and_the_others_counted() {
+        let slow = SlowRequests::default();
+        let start = Instant::now();
+        let admitted = |millis| slow.admit(start + Duration::from_millis(millis));
+        assert_eq!((0..35).filter_map(|number| admitted(number * 10)).count(), 10);
+        assert_eq!(admitted(999), None);
+        assert_eq!(admitted(1000), Some(26));
+        assert_eq!(admitted(1001), Some(0));
+        assert_eq!(admitted(5000), Some(0));
+    }
+}

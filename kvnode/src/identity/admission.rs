@@ -1,0 +1,355 @@
+//! Which incarnation of each peer this node talks to, and whether it may run itself.
+//!
+//! `kvcore::identity` decides. This module keeps the records, closes connections and raises alarms. The exchange on a
+//! new connection is in `transport/meeting.rs`.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use kvcore::cluster::RecoveryName;
+use kvcore::identity::{
+    Decisions, Fence, Incarnation, Introduction, Lineage, Provenance, has_majority,
+};
+use placement::NodeId;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use storage::Note;
+use tokio::sync::{OnceCell, oneshot, watch};
+
+pub use super::fenced::{Fenced, describe_recovery};
+
+use crate::observability::alarms::{Alarms, Notice};
+use crate::view::{View, ViewHandle};
+
+/// A dial that timed out counts as a probe for this long, which is until the next one has ended.
+const SILENCE_COUNTS: Duration = Duration::from_secs(2);
+
+/// What the core has to know of admissions.
+pub(crate) trait CoreInbox: std::fmt::Debug + Send + Sync {
+    /// Another incarnation of a peer was admitted. May block.
+    fn peer_admitted(&self, node: NodeId, incarnation: Incarnation);
+
+    /// The node is fenced. Does not block.
+    fn fence(&self);
+}
+
+/// The contents of the file `STARTS`.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Starts {
+    pub lineage: Lineage,
+    pub decisions: Decisions,
+}
+
+/// A peer's entry in the file `PEERS`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Admitted {
+    pub incarnation: Incarnation,
+    /// Where that incarnation is probed.
+    pub address: String,
+}
+
+/// This node's incarnation and those of its peers. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Admissions(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    /// None in tests of the transport alone.
+    home: Option<Home>,
+    starts: Starts,
+    incarnation: Incarnation,
+    is_durable: OnceCell<()>,
+    peers: Mutex<Peers>,
+    /// Held while a peer is admitted, so that the core hears of it before any of its messages.
+    admitting: Mutex<()>,
+    /// Held while `PEERS` is written.
+    saving: Mutex<()>,
+    alarms: Alarms,
+    fence: watch::Sender<Option<Fenced>>,
+}
+
+#[derive(Debug)]
+struct Home {
+    directory: PathBuf,
+    core: Box<dyn CoreInbox>,
+}
+
+#[derive(Debug, Default)]
+struct Peers {
+    admitted: BTreeMap<NodeId, Admitted>,
+    /// Every open connection has a receiver, and closes when its sender is dropped.
+    connections: BTreeMap<NodeId, watch::Sender<()>>,
+    /// When a dial to the admitted incarnation last timed out.
+    silent: BTreeMap<NodeId, Instant>,
+}
+
+/// Lets one connection stay open.
+#[derive(Debug)]
+pub(crate) struct Pass(watch::Receiver<()>);
+
+impl Pass {
+    /// Waits until another incarnation of the peer is admitted.
+    pub async fn revoked(&mut self) {
+        // Nothing is ever sent.
+        let _ = self.0.changed().await;
+    }
+}
+
+/// Reads a note. Peers reject a node whose `STARTS` is lost, so a damaged one can count as missing.
+pub(crate) fn read_note<T: DeserializeOwned + Default>(
+    note: Note,
+    directory: &Path,
+) -> io::Result<T> {
+    match note.read(directory) {
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            tracing::warn!("{error}, and is ignored");
+            Ok(T::default())
+        }
+        read => read.map(Option::unwrap_or_default),
+    }
+}
+
+impl Default for Admissions {
+    /// A first start that stores nothing.
+    fn default() -> Self {
+        Self::new(None, Starts::default(), BTreeMap::new(), Alarms::default())
+    }
+}
+
+impl Admissions {
+    /// A new start of a locked data directory.
+    pub(crate) fn open(
+        directory: &Path,
+        core: Box<dyn CoreInbox>,
+        alarms: Alarms,
+    ) -> io::Result<Self> {
+        let (starts, admitted) =
+            (read_note(Note::Starts, directory)?, read_note(Note::Peers, directory)?);
+        Ok(Self::new(
+            Some(Home { directory: directory.to_owned(), core }),
+            starts,
+            admitted,
+            alarms,
+        ))
+    }
+
+    fn new(
+        home: Option<Home>,
+        mut starts: Starts,
+        admitted: BTreeMap<NodeId, Admitted>,
+        alarms: Alarms,
+    ) -> Self {
+        Self(Arc::new(Shared {
+            home,
+            incarnation: starts.lineage.start(rand::random()),
+            starts,
+            is_durable: OnceCell::new(),
+            peers: Mutex::new(Peers { admitted, ..Peers::default() }),
+            admitting: Mutex::default(),
+            saving: Mutex::default(),
+            alarms,
+            fence: watch::Sender::new(None),
+        }))
+    }
+
+    /// What the core starts with.
+    pub(crate) fn provenance(&self) -> Provenance {
+        let admitted =
+            self.peers().admitted.iter().map(|(node, it)| (*node, it.incarnation)).collect();
+        Provenance {
+            incarnation: self.0.incarnation,
+            admitted,
+            decisions: self.0.starts.decisions.clone(),
+        }
+    }
+
+    /// Records this start, unless that was done. No peer may hear of it before.
+    pub(crate) async fn make_durable(&self) -> io::Result<()> {
+        let shared = Arc::clone(&self.0);
+        let write = move || match &shared.home {
+            Some(home) => Note::Starts.write(&home.directory, &shared.starts),
+            None => Ok(()),
+        };
+        // Detached, because the connection that waits for it may be given up while the file is being written.
+        let this = self.clone();
+        let written = tokio::spawn(async move {
+            let write = async || tokio::task::spawn_blocking(write).await?;
+            this.0.is_durable.get_or_try_init(write).await.copied()
+        });
+        written.await?
+    }
+
+    /// What this node tells a peer, and what it has on record about that peer.
+    pub(crate) fn introduction(
+        &self,
+        here: NodeId,
+        view: &ViewHandle,
+        peer: NodeId,
+    ) -> (Introduction, Option<Admitted>) {
+        let (peers, view) = (self.peers(), view.load());
+        let view = view.as_deref();
+        let is_connected = |node| peers.connections.get(&node).is_some_and(|it| !it.is_closed());
+        let admitted = peers.admitted.get(&peer).cloned();
+        let introduction = Introduction {
+            incarnation: self.0.incarnation,
+            admitted: admitted.as_ref().map(|it| it.incarnation),
+            has_majority: view.is_some_and(|view| has_majority(&view.state, here, is_connected)),
+            recoveries: view.map(|view| view.state.refoundings()).unwrap_or_default(),
+            decisions: self.0.starts.decisions.clone(),
+        };
+        (introduction, admitted)
+    }
+
+    /// Whether an incarnation is one of this directory's starts.
+    pub(crate) fn includes(&self, incarnation: Incarnation) -> bool {
+        self.0.starts.lineage.includes(incarnation)
+    }
+
+    /// Admits a peer that was judged against `before`. Returns `None` if yet another incarnation was admitted since.
+    pub(crate) async fn admit(
+        &self,
+        node: NodeId,
+        before: Option<Admitted>,
+        peer: Admitted,
+        view: &ViewHandle,
+    ) -> Option<Pass> {
+        let (this, view, (admitted, pass)) = (self.clone(), view.load(), oneshot::channel());
+        // On a thread, which runs to its end: the core must hear of what is recorded, whatever becomes of the connection.
+        tokio::task::spawn_blocking(move || {
+            let alone = this.0.admitting.lock();
+            let incarnation = peer.incarnation;
+            let Some(is_news) = this.record(node, before.as_ref(), peer, view.as_deref()) else {
+                return;
+            };
+            let home = this.0.home.as_ref().filter(|_| is_news);
+            home.inspect(|home| home.core.peer_admitted(node, incarnation));
+            let _ = admitted.send(this.pass(node));
+            drop(alone);
+            home.inspect(|home| this.save(&home.directory));
+        });
+        pass.await.ok()
+    }
+
+    /// Returns whether the record has changed.
+    fn record(
+        &self,
+        node: NodeId,
+        before: Option<&Admitted>,
+        peer: Admitted,
+        view: Option<&View>,
+    ) -> Option<bool> {
+        let mut peers = self.peers();
+        peers.silent.remove(&node);
+        let current = peers.admitted.get(&node);
+        if current == Some(&peer) {
+            return Some(false);
+        }
+        if current != before {
+            return None;
+        }
+        if current.is_some() {
+            peers.connections.remove(&node);
+        }
+        // Strangers take no room. A node is recorded once it is in the directory, when this node dials it.
+        let Some(state) = view.map(|view| &view.state) else { return Some(false) };
+        peers.admitted.insert(node, peer);
+        peers.admitted.retain(|node, _| state.nodes.contains_key(node) || state.is_barred(*node));
+        Some(peers.admitted.contains_key(&node))
+    }
+
+    /// Nobody waits for this. After a crash, the peer is judged against one of its earlier starts.
+    fn save(&self, directory: &Path) {
+        let _alone = self.0.saving.lock();
+        let admitted = self.peers().admitted.clone();
+        if let Err(error) = Note::Peers.write(directory, &admitted) {
+            tracing::debug!(%error, "cannot record the incarnations of peers");
+        }
+    }
+
+    /// A pass for a connection to a peer.
+    pub(crate) fn pass(&self, node: NodeId) -> Pass {
+        let connections = &mut self.peers().connections;
+        connections.retain(|_, open| !open.is_closed());
+        Pass(connections.entry(node).or_default().subscribe())
+    }
+
+    /// A dial to a peer at this address has timed out.
+    pub(crate) fn note_silence(&self, node: NodeId, address: &str) {
+        let mut peers = self.peers();
+        if peers.admitted.get(&node).is_some_and(|admitted| admitted.address == address) {
+            peers.silent.insert(node, Instant::now());
+        }
+    }
+
+    /// Whether the admitted incarnation has just failed to answer, so that a node which has moved need not wait for a
+    /// probe.
+    pub(crate) fn is_silent(&self, node: NodeId) -> bool {
+        self.peers().silent.get(&node).is_some_and(|at| at.elapsed() < SILENCE_COUNTS)
+    }
+
+    /// Raises the alarm about a peer that must stop.
+    pub(crate) fn rejected(&self, fence: &Fence, peer: &str, view: &ViewHandle) {
+        let (notice, detail) = super::fenced::of_peer(fence, peer, view);
+        self.0.alarms.notice(notice, detail);
+    }
+
+    /// Raises the alarm about another process with this node's own identity.
+    pub(crate) fn met_twin(&self, peer: &str) {
+        let detail = format!(
+            "{peer} has this node's identity: one of the two runs from a copied data directory"
+        );
+        self.0.alarms.notice(Notice::DuplicateNode, detail);
+    }
+
+    /// A peer has stopped. This node stops too if it belongs to the same rival history.
+    pub(crate) fn peer_fenced(&self, fence: Fence, peer: &str, view: &ViewHandle) {
+        let Some(state) = view.load().map(|view| Arc::clone(&view.state)) else { return };
+        if self.0.starts.decisions.shares(&fence, &state.refoundings()) {
+            self.fence(fence, peer, view);
+        } else if let Fence::LeftOut { recovery, .. } = &fence
+            && state.recoveries.iter().any(|it| it.id() == recovery.id)
+        {
+            self.rejected(&fence, peer, view);
+        }
+    }
+
+    /// Raises the alarm about a recovery that this node does not follow.
+    pub(crate) fn ignored(&self, recovery: &RecoveryName, view: &ViewHandle) {
+        let recovery = describe_recovery(recovery, view);
+        let detail = format!(
+            "{recovery} is ignored: it was made on a copy of a data directory, or an operator overruled it"
+        );
+        self.0.alarms.notice(Notice::RecoveryIgnored, detail);
+    }
+
+    /// Stops this node. `peer` names who made that known.
+    pub(crate) fn fence(&self, fence: Fence, peer: &str, view: &ViewHandle) {
+        if let Some(home) = &self.0.home {
+            home.core.fence();
+        }
+        self.0.fence.send_if_modified(|known| {
+            let is_first = known.is_none();
+            known.get_or_insert_with(|| Fenced::new(fence, peer, view));
+            is_first
+        });
+    }
+
+    /// Whether this node must stop.
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.0.fence.borrow().is_some()
+    }
+
+    /// Waits until this node must stop.
+    pub(crate) async fn fenced(&self) -> Fenced {
+        let mut fence = self.0.fence.subscribe();
+        let fenced = fence.wait_for(Option::is_some).await.map(|it| it.clone());
+        fenced.ok().flatten().expect("the sender lives as long as this handle")
+    }
+
+    fn peers(&self) -> MutexGuard<'_, Peers> {
+        self.0.peers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,298 @@
+//! A running node, as faces see it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use kvapi::admin::{NodeInfo, NodeStage};
+use kvapi::scan::ScanOrder;
+use kvcore::cluster::{ClusterCommand, ClusterOutcome};
+use kvcore::decisions::bootstrap::Founded;
+use kvcore::decisions::bootstrap::{FoundingOptions, InitError, SeedInCluster};
+use kvcore::partition::{Command, Record, Restored, WriteOutcome};
+use kvcore::report::NodeReport;
+use kvcore::{Level, Version};
+use placement::{NodeId, NodeName, PartitionId};
+
+use super::Node;
+use crate::control::registration::RegistrationState;
+use crate::node;
+use crate::observability::hot_keys::HottestKeys;
+use crate::observability::traffic::Lately;
+use crate::rate_limits::Use;
+use crate::router::contents::{Contents, ContentsWanted};
+use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
+use crate::rpc::compaction::{CompactionCall, CompactionReport};
+use crate::rpc::error::RequestError;
+use crate::rpc::listing::KeyRange;
+use crate::service::{AdminService, KeyService, TransferError};
+use crate::status::nodes as describe;
+use crate::status::nodes::Reporting;
+use crate::view::{View, ViewHandle};
+use crate::watch::{Interest, Position, WatchError, Watching};
+
+/// Time to ask group 0's leader for the newest view: operators wait for it, and without a leader they
+/// are answered from what is here.
+const NEWEST_VIEW_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A running node behind its faces.
+#[derive(Clone, Debug)]
+pub struct NodeService {
+    node: Arc<Node>,
+    name: NodeName,
+}
+
+impl NodeService {
+    /// The service of this node.
+    #[must_use]
+    pub fn new(node: Arc<Node>) -> Self {
+        let name = node.info().registration.name;
+        Self { node, name }
+    }
+}
+
+impl KeyService for NodeService {
+    fn node_name(&self) -> &NodeName {
+        &self.name
+    }
+
+    fn views(&self) -> &ViewHandle {
+        self.node.view()
+    }
+
+    fn clock_ms(&self) -> u64 {
+        self.node.router().clock_ms()
+    }
+
+    fn locate(&self, key: &[u8]) -> Option<Located> {
+        self.node.router().locate(key)
+    }
+
+    fn write(
+        &self,
+        command: Command,
+        options: RequestOptions,
+    ) -> BoxFuture<'_, Result<Served<WriteOutcome>, RequestError>> {
+        Box::pin(async move {
+            self.node.limiter().admit_command(&command)?;
+            self.node.router().write(command, options).await
+        })
+    }
+
+    fn read(
+        &self,
+        key: Bytes,
+        consistency: Consistency,
+        options: RequestOptions,
+    ) -> BoxFuture<'_, Result<Served<Option<Record>>, RequestError>> {
+        Box::pin(async move {
+            self.node.limiter().admit([(&key[..], Use::Read)].into_iter())?;
+            self.node.router().read(key, consistency, options).await
+        })
+    }
+
+    fn list(
+        &self,
+        range: KeyRange,
+        order: ScanOrder,
+        skipped: BTreeSet<PartitionId>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<KeyPage, RequestError>> {
+        Box::pin(async move {
+            // Every page counts for its prefix, and every key on it for those that it has besides.
+            let (limiter, prefix) = (self.node.limiter(), range.prefix.clone());
+            limiter.admit([(&prefix[..], Use::Read)].into_iter())?;
+            let page = self.node.router().list(range, order, &skipped, deadline).await?;
+            let keys = page.records.iter().map(|(key, _)| &key[..]);
+            limiter.admit_listed(&prefix, keys)?;
+            Ok(page)
+        })
+    }
+
+    fn watch(
+        &self,
+        interest: Interest,
+        from: Option<Position>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Watching, WatchError>> {
+        Box::pin(async move { self.node.watches().begin(interest, from, deadline).await })
+    }
+
+    fn newest_view(&self) -> BoxFuture<'_, Option<Arc<View>>> {
+        Box::pin(async move {
+            self.node.refresh_view(NEWEST_VIEW_TIMEOUT).await;
+            self.view()
+        })
+    }
+}
+
+impl AdminService for NodeService {
+    fn view_age(&self) -> Duration {
+        self.node.view().age().unwrap_or_default()
+    }
+
+    fn ready(&self) -> Result<(), Vec<String>> {
+        let is_known = |view: Arc<View>| view.node(self.node.id()).is_some();
+        match self.node.refusal() {
+            Some(refusal) if !self.view().is_some_and(is_known) => Err(vec![refusal]),
+            _ => self.node.router().ready(),
+        }
+    }
+
+    fn reports(
+        &self,
+        others: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'_, BTreeMap<NodeId, NodeReport>> {
+        Box::pin(async move { self.node.reports(others, deadline).await })
+    }
+
+    fn hot_keys(
+        &self,
+        others: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'_, BTreeMap<NodeId, HottestKeys>> {
+        Box::pin(async move { self.node.hot_keys(others, deadline).await })
+    }
+
+    fn answered_lately(&self, deadline: Instant) -> BoxFuture<'_, Lately> {
+        Box::pin(async move { self.node.answered_lately(deadline).await })
+    }
+
+    fn supported_levels(&self, deadline: Instant) -> BoxFuture<'_, BTreeMap<NodeId, Level>> {
+        Box::pin(async move { self.node.supported_levels(deadline).await })
+    }
+
+    fn cluster(
+        &self,
+        command: ClusterCommand,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<ClusterOutcome, RequestError>> {
+        Box::pin(async move { self.node.router().cluster(command, deadline).await })
+    }
+
+    fn nodes_at_seeds(&self) -> BoxFuture<'_, BTreeSet<NodeId>> {
+        Box::pin(self.node.nodes_at_seeds())
+    }
+
+    fn seed_in_cluster(&self) -> Option<SeedInCluster> {
+        self.node.seed_in_cluster()
+    }
+
+    fn recover_group0(
+        &self,
+        node: NodeId,
+        gone: BTreeSet<NodeId>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move { self.node.recover_group0(node, gone, deadline).await })
+    }
+
+    fn replace_data(
+        &self,
+        node: NodeId,
+        partitions: Vec<PartitionId>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move { self.node.replace_data(node, partitions, deadline).await })
+    }
+
+    fn compaction(
+        &self,
+        node: NodeId,
+        call: CompactionCall,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<CompactionReport, String>> {
+        Box::pin(self.node.compaction(node, call, deadline))
+    }
+
+    fn contents(
+        &self,
+        wanted: ContentsWanted,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Contents, RequestError>> {
+        Box::pin(async move { self.node.router().contents(wanted, deadline).await })
+    }
+
+    fn restore(
+        &self,
+        above: Version,
+        records: Vec<Restored>,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), RequestError>> {
+        Box::pin(async move { self.node.router().restore(above, records, deadline).await })
+    }
+
+    fn set_read_only(
+        &self,
+        millis: u64,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Vec<Version>, RequestError>> {
+        Box::pin(async move { self.node.router().set_read_only(millis, deadline).await })
+    }
+
+    fn node_info(&self, with_replicas: bool) -> BoxFuture<'_, NodeInfo> {
+        Box::pin(async move {
+            let info = self.node.info();
+            let view = self.view();
+            let report = self.node.own_report().await;
+            let reporting = Reporting {
+                registration: &info.registration,
+                cluster: info.cluster,
+                stage: stage(&info, view.as_deref()),
+                report: &report,
+            };
+            describe::info(&reporting, view.as_deref(), with_replicas)
+        })
+    }
+
+    fn init(
+        &self,
+        founders: Vec<String>,
+        options: FoundingOptions,
+    ) -> BoxFuture<'_, Result<Founded, InitError>> {
+        Box::pin(async move { self.node.init(founders, options).await })
+    }
+
+    fn transfer(
+        &self,
+        partition: PartitionId,
+        to: NodeName,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<(), TransferError>> {
+        Box::pin(async move {
+            let view = self.view().ok_or(RequestError::NotInitialised)?;
+            let node = view.state.node_named(&to).map(|record| record.registration.id);
+            let node = node.ok_or(TransferError::NoSuchNode { name: to.clone() })?;
+            let members = view.state.replicas_of(partition);
+            if members.is_empty() {
+                return Err(TransferError::NoSuchPartition { partition });
+            }
+            if members.iter().all(|member| member.node != node) {
+                return Err(TransferError::NotAnOwner { name: to, partition });
+            }
+            Ok(self.node.router().transfer(partition, node, deadline).await?)
+        })
+    }
+}
+
+fn stage(info: &node::NodeInfo, view: Option<&View>) -> NodeStage {
+    let id = info.registration.id;
+    let owns = view.is_some_and(|view| view.ring.node_index(id).is_some());
+    match &info.registration_state {
+        _ if owns => NodeStage::Member,
+        RegistrationState::Registered { epoch: _ }
+            if view.is_some_and(|view| view.state.predecessor(id).is_some()) =>
+        {
+            NodeStage::Replacement
+        }
+        RegistrationState::Registered { epoch: _ } => NodeStage::Spare,
+        RegistrationState::Waiting if info.cluster.is_none() => NodeStage::Uninitialised,
+        RegistrationState::Waiting
+        | RegistrationState::Asking
+        | RegistrationState::Departed { .. }
+        | RegistrationState::Refused(_) => NodeStage::Registering,
+    }
+}

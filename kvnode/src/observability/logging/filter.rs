@@ -1,0 +1,95 @@
+//! The setting `log_level`: a level, levels of modules, or both, as in `info,kvnode::http=debug`.
+
+use thiserror::Error;
+use tracing_subscriber::filter::{LevelFilter, Targets};
+
+/// Names of modules in earlier releases, which the setting still takes.
+const ALIASES: [(&str, &str); 15] = [
+    ("alarms", "observability::alarms"),
+    ("copy", "snapshot"),
+    ("copy::receive", "snapshot::receive"),
+    ("copy::serve", "snapshot::serve"),
+    ("founding", "control::bootstrap"),
+    ("http::audit", "http::server::audit"),
+    ("http::batch", "http::kv::batch"),
+    ("http::keys", "http::kv::keys"),
+    ("http::serve", "http::server::connections"),
+    ("http::slow", "http::server::slow"),
+    ("registration", "control::registration"),
+    ("repairer", "control::eviction"),
+    ("router", "replica"),
+    ("router::local", "replica::store"),
+    ("view_keeper", "control::view_refresh"),
+];
+
+/// A word in the place of a level that is none.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error(
+    "invalid level {word:?}: use off, error, warn, info, debug or trace, or MODULE=LEVEL for one \
+     module"
+)]
+pub(crate) struct FilterError {
+    word: String,
+}
+
+/// Reads the setting. A module without a level is refused: it is more often a misspelt level, which
+/// would silence everything.
+pub(super) fn parse(text: &str) -> Result<Targets, FilterError> {
+    // It warns of whatever a client does wrong, as often as the client likes.
+    let mut targets = Targets::new().with_target("h2", LevelFilter::OFF);
+    for part in text.split(',').map(str::trim) {
+        targets = match part.split_once('=') {
+            Some((module, word)) => {
+                let (own, level) = (module.strip_prefix("kvnode::"), level(word)?);
+                let aliased = ALIASES.iter().filter(|(old, _)| own == Some(old));
+                let aliased = aliased.map(|(_, new)| (format!("kvnode::{new}"), level));
+                targets.with_target(module, level).with_targets(aliased)
+            }
+            None => targets.with_default(level(part)?),
+        };
+    }
+    Ok(targets)
+}
+
+fn level(word: &str) -> Result<LevelFilter, FilterError> {
+    let no_level = || FilterError { word: word.to_owned() };
+    if word.is_empty() {
+        return Err(no_level());
+    }
+    word.parse().map_err(|_| no_level())
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+
+    use super::*;
+
+    #[test]
+    fn a_filter_names_levels_for_all_and_for_modules() {
+        let filter = parse("info, kvnode::http=debug").expect("it is well-formed");
+        assert!(filter.would_enable("kvnode::node", &Level::INFO));
+        assert!(!filter.would_enable("kvnode::node", &Level::DEBUG));
+        assert!(filter.would_enable("kvnode::http::serve", &Level::DEBUG));
+        let old = parse("kvnode::copy=debug").expect("it is well-formed");
+        assert!(old.would_enable("kvnode::snapshot::receive", &Level::DEBUG));
+        assert!(!filter.would_enable("h2::proto::streams", &Level::ERROR));
+        let filter = parse("info,h2=debug").expect("it is well-formed");
+        assert!(filter.would_enable("h2::proto::streams", &Level::DEBUG));
+        let quiet = parse("off").expect("it is well-formed");
+        assert!(!quiet.would_enable("kvnode", &Level::ERROR));
+    }
+
+    #[test]
+    fn a_misspelt_level_is_named() {
+        for (text, word) in [
+            ("inof", "inof"),
+            ("info,kvnode=", ""),
+            ("a=b=c", "b=c"),
+            ("kvnode", "kvnode"),
+            ("", ""),
+        ] {
+            assert_eq!(parse(text), Err(FilterError { word: word.to_owned() }), "{text:?}");
+        }
+    }
+}

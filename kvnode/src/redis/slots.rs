@@ -1,0 +1,97 @@
+//! Open connections, and which of them gives way when there is room for few more.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
+
+use tokio::sync::Notify;
+
+/// What a connection does.
+#[derive(Debug)]
+pub struct Place {
+    opened: Instant,
+    /// Since when nothing is under way, in milliseconds after it was opened; [`BUSY`] while something is.
+    idle_since: AtomicU64,
+    /// Tells it to end.
+    pub leave: Notify,
+}
+
+const BUSY: u64 = u64::MAX;
+
+impl Default for Place {
+    fn default() -> Self {
+        Self { opened: Instant::now(), idle_since: AtomicU64::new(0), leave: Notify::new() }
+    }
+}
+
+impl Place {
+    /// Notes that something is under way.
+    pub fn note_busy(&self) {
+        self.idle_since.store(BUSY, Ordering::Relaxed);
+    }
+
+    /// Notes that nothing is.
+    pub fn note_idle(&self) {
+        let millis = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(BUSY - 1);
+        self.idle_since.store(millis, Ordering::Relaxed);
+    }
+
+    fn idle_millis(&self) -> Option<u64> {
+        let since = self.idle_since.load(Ordering::Relaxed);
+        let millis = u64::try_from(self.opened.elapsed().as_millis()).unwrap_or(BUSY);
+        (since != BUSY).then(|| millis.saturating_sub(since))
+    }
+}
+
+/// Places of all connections.
+#[derive(Debug, Default)]
+pub struct Slots(Mutex<Vec<Arc<Place>>>);
+
+impl Slots {
+    /// A place for a new connection.
+    pub fn add(&self) -> Arc<Place> {
+        let place = Arc::<Place>::default();
+        let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if places.len() == places.capacity() {
+            // It grows only if that was not enough.
+            places.retain(|place| Arc::strong_count(place) > 1);
+        }
+        places.push(Arc::clone(&place));
+        place
+    }
+
+    /// Has the connection give way that has been idle for longest.
+    pub fn make_room(&self) {
+        let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        places.retain(|place| Arc::strong_count(place) > 1);
+        let idle = places.iter().enumerate();
+        let idle = idle.filter_map(|(at, place)| Some((place.idle_millis()?, at)));
+        if let Some((_, at)) = idle.max() {
+            places.swap_remove(at).leave.notify_one();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn who_has_been_idle_for_longest_gives_way() {
+        let places = Slots::default();
+        let [busy, old, new] = [(); 3].map(|()| places.add());
+        busy.note_busy();
+        std::thread::sleep(Duration::from_millis(5));
+        new.note_idle();
+        let has_to_leave = |place: &Place| place.leave.notified().now_or_never().is_some();
+        places.make_room();
+        assert!(has_to_leave(&old) && !has_to_leave(&new));
+        places.make_room();
+        places.make_room();
+        assert!(has_to_leave(&new) && !has_to_leave(&busy));
+    }
+}

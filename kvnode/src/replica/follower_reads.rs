@@ -1,0 +1,69 @@
+//! A replica's part in follower reads: the leader's read index, and the follower's read at it.
+
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use bytes::Bytes;
+use kvcore::LogIndex;
+use placement::{NodeId, PartitionId};
+use storage::CacheAnswer;
+
+use super::store::{LocalStore, expires_ms};
+use crate::rpc::messages::PeerRefusal;
+use crate::runtime::clock;
+
+impl LocalStore {
+    /// The last entry that this replica, which leads, has applied under its lease: all that was committed when the call
+    /// came. None if the lease does not hold.
+    pub fn read_index_under_lease(&self, partition: PartitionId) -> Option<LogIndex> {
+        let gate = self.replica(partition)?.gate;
+        let ticket = self.arrive(&gate, partition)?;
+        let index = gate.applied();
+        gate.still_held(&ticket, clock::now()).then_some(index)
+    }
+
+    /// As [`LocalStore::read_index_under_lease`], once the core has made sure that this replica leads.
+    pub async fn read_index(
+        &self,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> Result<LogIndex, PeerRefusal> {
+        self.confirm(partition, deadline).await?;
+        let no_replica = || PeerRefusal::NoReplica { epoch: self.view.epoch() };
+        Ok(self.replica(partition).ok_or_else(no_replica)?.gate.applied())
+    }
+
+    /// The leader that the replica of a partition here follows.
+    pub fn followed(&self, partition: PartitionId) -> Option<NodeId> {
+        let groups = self.groups.load();
+        let group = groups.of_partition(partition).filter(|group| group.replica.is_some())?;
+        group.leader.filter(|leader| *leader != self.node)
+    }
+
+    /// Reads a key from a replica that has applied this entry. None if the leader has to be asked: what may have
+    /// expired is for its clock to say.
+    pub async fn read_as_follower(
+        &self,
+        partition: PartitionId,
+        key: &Bytes,
+        index: LogIndex,
+    ) -> Option<Option<Bytes>> {
+        let replica = self.replica(partition)?;
+        let generation = replica.gate.generation();
+        if self.closing.load(Ordering::Acquire) || replica.gate.applied() < index {
+            return None;
+        }
+        let cached = self.database.get_cached(partition, generation, key);
+        let record = match cached.map_err(|error| self.failed(partition, &error)).ok()? {
+            CacheAnswer::Hit(record) => record,
+            CacheAnswer::NotInMemory => self.read_disk(partition, generation, key).await.ok()?,
+        };
+        let can_expire = record.as_ref().is_some_and(|record| expires_ms(record) != u64::MAX);
+        if can_expire || !self.is_current(partition, &replica, generation) {
+            return None;
+        }
+        self.counters.follower.increment(1);
+        self.note_read(&replica, key, record.as_ref());
+        Some(record)
+    }
+}

@@ -1,0 +1,104 @@
+//! Limits on the parts of a request, checked where it enters a node from whichever side.
+
+use kvcore::partition::{Action, Command, Limits, Once, Restored, Write};
+use placement::share_tag;
+
+use crate::rpc::error::RequestError;
+
+/// Checks a key.
+pub(crate) fn check_key(key: &[u8]) -> Result<(), RequestError> {
+    match key.len() {
+        1..=Limits::KEY_BYTES_MAX => Ok(()),
+        bytes => Err(RequestError::KeyLength { bytes }),
+    }
+}
+
+/// Checks a client's command and returns its key; none for a command that is not a client's.
+pub(crate) fn check_command(
+    command: &Command,
+    value_bytes_max: usize,
+) -> Result<Option<&[u8]>, RequestError> {
+    match command {
+        Command::Put { key, value, content_type, condition: _ } => {
+            check_key(key)?;
+            check_value(value, content_type.as_deref(), value_bytes_max)?;
+            Ok(Some(key))
+        }
+        Command::Delete { key, condition: _ } => {
+            check_key(key)?;
+            Ok(Some(key))
+        }
+        Command::Write(write) => {
+            check_write(write, value_bytes_max)?;
+            Ok(is_recognisable(write).then_some(&write.key))
+        }
+        Command::Batch(writes) => {
+            for write in writes {
+                check_write(write, value_bytes_max)?;
+            }
+            let first = writes.first().map(|write| &write.key[..]);
+            let is_apart = |write: &Write| first.is_none_or(|first| !share_tag(first, &write.key));
+            let is_legal = writes.len() <= Limits::BATCH_MAX
+                && writes.iter().all(is_recognisable)
+                && !writes.iter().any(is_apart);
+            Ok(first.filter(|_| is_legal))
+        }
+        Command::Series(writes) => {
+            for write in writes {
+                check_write(write, value_bytes_max)?;
+            }
+            let first = writes.first().map(|write| &write.key[..]);
+            let is_legal = writes.len() <= Limits::BATCH_MAX
+                && writes.iter().all(|it| is_recognisable(it) && Some(&it.key[..]) == first);
+            Ok(first.filter(|_| is_legal))
+        }
+        Command::Restore { records, above: _ } => {
+            for Restored { key, value, content_type, expires_at_ms: _ } in records {
+                check_key(key)?;
+                check_value(value, content_type.as_deref(), value_bytes_max)?;
+            }
+            Ok(records.first().map(|record| &record.key[..]))
+        }
+        Command::Expire { .. }
+        | Command::Tick
+        | Command::KeepEvents { .. }
+        | Command::ForgetEvents
+        | Command::SetReadOnly { .. }
+        | Command::Truncate { .. }
+        | Command::Verify
+        | Command::Scrub
+        | Command::NoteCompared { .. } => Ok(None),
+    }
+}
+
+/// Whether a write that has a name keeps to the limits of that.
+fn is_recognisable(write: &Write) -> bool {
+    write.once.as_ref().is_none_or(Once::is_legal)
+}
+
+fn check_write(write: &Write, value_bytes_max: usize) -> Result<(), RequestError> {
+    check_key(&write.key)?;
+    match &write.action {
+        Action::Put { value, content_type, lifetime: _ }
+        | Action::Append { value, content_type, value_bytes_max: _ } => {
+            check_value(value, content_type.as_deref(), value_bytes_max)
+        }
+        Action::Delete | Action::Increment { .. } | Action::Touch { .. } | Action::Read => Ok(()),
+    }
+}
+
+fn check_value(
+    value: &[u8],
+    content_type: Option<&str>,
+    bytes_max: usize,
+) -> Result<(), RequestError> {
+    let bytes = value.len();
+    if bytes > bytes_max {
+        return Err(RequestError::ValueTooLarge { bytes, bytes_max });
+    }
+    let bytes = content_type.map_or(0, str::len);
+    if bytes > Limits::CONTENT_TYPE_BYTES_MAX {
+        return Err(RequestError::ContentTypeTooLong { bytes });
+    }
+    Ok(())
+}

@@ -1,0 +1,611 @@
+//! Executing requests on this node: what it leads is written and read, everything else refused.
+//!
+//! A linearizable read under the leader's lease needs no other thread: the lease is looked at when
+//! the read arrives and again after the value was read. Where the lease does not hold, the core
+//! confirms the read first.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kvapi::Consistency;
+use kvcore::cluster::{ClusterCommand, ClusterOutcome};
+use kvcore::partition::WriteOutcome;
+use kvcore::partition::{Command, RecordHead};
+use kvcore::read_gate::{ReadGate, ReadTicket};
+use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Reply, Time};
+use metrics::{Counter, counter};
+use placement::{NodeId, PartitionId};
+use storage::{CacheAnswer, Database, StorageError, chain};
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout_at;
+
+use super::scan::Listings;
+use super::sizes::check_key;
+use crate::core_handle::groups::{GroupTable, LocalReplica};
+use crate::core_handle::{Answered, CoreHandle, ReplyTo, Reservation, refusal_of};
+use crate::observability::hot_keys::HotKeys;
+use crate::observability::log_once::LogOnce;
+use crate::rate_limits::{Limiter, RatesByPrefix};
+use crate::rpc::messages::PeerRefusal;
+use crate::rpc::timings::WriteTimings;
+use crate::runtime::clock;
+use crate::transport::Answerer;
+use crate::view::ViewHandle;
+
+/// A read whose data changed its place under it is begun again this often.
+const READ_RETRIES_MAX: usize = 8;
+
+/// Gets that read from the disk at a time. Each takes a thread, and each thread keeps memory of its own.
+const DISK_READS_MAX: usize = 64;
+
+/// Executes requests on this node. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct LocalStore {
+    pub node: NodeId,
+    pub view: ViewHandle,
+    pub groups: GroupTable,
+    pub core: CoreHandle,
+    pub database: Database,
+    /// What time it is for the cluster.
+    pub clock: Arc<ClusterClock>,
+    /// The longest value taken, in bytes.
+    pub value_bytes_max: usize,
+    /// A lease that ends within this time is renewed while it still holds.
+    pub renew_within: Duration,
+    pub counters: ServedCounters,
+    pub hot_keys: HotKeys,
+    pub limiter: Limiter,
+    /// Deliberate faults, for tests.
+    pub faults: Faults,
+    pub listings: Listings,
+    pub disk_reads: DiskReads,
+    /// The node is about to stop and executes nothing any more.
+    pub closing: Arc<AtomicBool>,
+}
+
+/// The permits of gets that read from the disk.
+#[derive(Clone, Debug)]
+pub(crate) struct DiskReads(Arc<Semaphore>);
+
+impl Default for DiskReads {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(DISK_READS_MAX)))
+    }
+}
+
+/// What was served here, and how.
+#[derive(Clone, Debug)]
+pub(crate) struct ServedCounters {
+    lease: Counter,
+    round: Counter,
+    stale: Counter,
+    pub(crate) follower: Counter,
+    disk: Counter,
+    pub(crate) writes: Counter,
+    /// Those that the store could not serve.
+    failures: LogOnce<PartitionId>,
+}
+
+impl Default for ServedCounters {
+    fn default() -> Self {
+        let served = |path: &'static str| counter!("ringkv_reads_total", "path" => path);
+        Self {
+            lease: served("lease"),
+            round: served("round"),
+            stale: served("stale"),
+            follower: served("follower"),
+            disk: counter!("ringkv_reads_from_disk_total"),
+            writes: counter!("ringkv_writes_total"),
+            failures: LogOnce::default(),
+        }
+    }
+}
+
+/// A command that was executed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Written {
+    pub outcome: WriteOutcome,
+    /// Where the time went, if it took long.
+    pub spent: Option<WriteTimings>,
+}
+
+impl Written {
+    /// What a partition's log has made of a command, unless it refused it.
+    pub fn of(outcome: WriteOutcome, spent: Option<WriteTimings>) -> Result<Self, PeerRefusal> {
+        match outcome {
+            WriteOutcome::ReadOnly { until_ms } => Err(PeerRefusal::ReadOnly { until_ms }),
+            outcome => Ok(Self { outcome, spent }),
+        }
+    }
+}
+
+/// What is stored under a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Stored {
+    /// The record; none if the key is absent.
+    pub record: Option<Bytes>,
+    /// For a stale read: how many milliseconds ago the replica had all that was committed.
+    pub staleness_ms: Option<u64>,
+}
+
+/// Result of a read that only looked at memory.
+enum Quick {
+    /// The answer.
+    Value(Option<Bytes>),
+    /// The lease holds, but only the disk knows the value.
+    Disk,
+    /// The lease does not hold, or the value has expired and the log does not say so yet.
+    NoLease,
+}
+
+/// When a stored record expires, in unix milliseconds; never, if it does not. Bytes that are no record are somebody
+/// else's to complain of.
+pub(crate) fn expires_ms(record: &Bytes) -> u64 {
+    RecordHead::decode(record).ok().and_then(|head| head.expires_at_ms).unwrap_or(u64::MAX)
+}
+
+/// What readers see of a stored record at a time of its partition.
+fn live_at(clock_ms: u64, record: Option<Bytes>) -> Option<Bytes> {
+    record.filter(|record| expires_ms(record) > clock_ms)
+}
+
+/// How new a replica was when a stale read began.
+struct AsOf {
+    gate: Arc<ReadGate>,
+    /// On a leader under its lease: nothing is newer.
+    ticket: Option<ReadTicket>,
+    complete_at: Option<Time>,
+}
+
+impl AsOf {
+    /// The most milliseconds that the value is old, now that it was read.
+    fn age_ms(&self) -> Option<u64> {
+        let now = clock::now();
+        if self.ticket.as_ref().is_some_and(|ticket| self.gate.still_held(ticket, now)) {
+            return Some(0);
+        }
+        let age = now.since(self.complete_at?);
+        Some(u64::try_from(age.as_millis()).unwrap_or(u64::MAX).saturating_add(1))
+    }
+}
+
+impl LocalStore {
+    /// Executes a client's command.
+    pub async fn write(
+        &self,
+        partition: PartitionId,
+        mut command: Command,
+        deadline: Instant,
+    ) -> Result<Written, PeerRefusal> {
+        command.limit_values(self.value_bytes_max);
+        let (reply, answer) = ReplyTo::task(Some(self.admit(partition, &command, deadline).await?));
+        self.core.write(partition, command, reply);
+        match self.outcome(answer, deadline).await? {
+            (Reply::Written(outcome), spent) => Written::of(outcome, spent),
+            (reply, _) => Err(refusal_of(reply, self.view.epoch())),
+        }
+    }
+
+    /// Executes another node's command; the core's thread answers it.
+    pub fn write_for_peer(
+        &self,
+        partition: PartitionId,
+        mut command: Command,
+        deadline: Instant,
+        answerer: Answerer,
+    ) {
+        command.limit_values(self.value_bytes_max);
+        let Some(admitted) = self.admit_quickly(partition, &command, deadline) else {
+            let store = self.clone();
+            tokio::spawn(async move {
+                let admitted = store.admit(partition, &command, deadline).await;
+                store.write_admitted(partition, command, admitted, answerer);
+            });
+            return;
+        };
+        self.write_admitted(partition, command, admitted, answerer);
+    }
+
+    fn write_admitted(
+        &self,
+        partition: PartitionId,
+        command: Command,
+        admitted: Result<Reservation, PeerRefusal>,
+        answerer: Answerer,
+    ) {
+        match admitted {
+            Ok(reservation) => {
+                self.core.write(partition, command, ReplyTo::peer(answerer, reservation));
+            }
+            Err(refusal) => answerer.refuse(refusal),
+        }
+    }
+
+    /// Executes a command for group 0.
+    pub async fn cluster(
+        &self,
+        command: ClusterCommand,
+        deadline: Instant,
+    ) -> Result<ClusterOutcome, PeerRefusal> {
+        let (reply, answer) = ReplyTo::task(None);
+        self.core.cluster(command, reply);
+        match self.outcome(answer, deadline).await? {
+            (Reply::Cluster(outcome), _) => Ok(outcome),
+            (reply, _) => Err(refusal_of(reply, self.view.epoch())),
+        }
+    }
+
+    /// Reads a key's record. Try [`LocalStore::read_quickly`] first: this takes another thread even for a cached key.
+    pub async fn read(
+        &self,
+        partition: PartitionId,
+        key: &Bytes,
+        consistency: Consistency,
+        deadline: Instant,
+    ) -> Result<Stored, PeerRefusal> {
+        self.replica_to_read(partition, key)?;
+        let (record, staleness_ms) = match consistency {
+            Consistency::Linearizable => {
+                let mut record = self.read_confirmed(partition, key, deadline).await?;
+                if record.as_ref().is_some_and(|record| self.has_expired(partition, record)) {
+                    // Once that is in the log, no later leader shows the value again.
+                    self.tick(partition, deadline).await?;
+                    record = self.read_confirmed(partition, key, deadline).await?;
+                }
+                (record, None)
+            }
+            Consistency::Stale => {
+                let no_replica = || PeerRefusal::NoReplica { epoch: self.view.epoch() };
+                let as_of = self.as_of(partition).ok_or_else(no_replica)?;
+                let record = self.read_current(partition, key).await?;
+                self.counters.stale.increment(1);
+                let record = record.filter(|it| !self.has_expired(partition, it));
+                (record, Some(as_of.age_ms().ok_or_else(no_replica)?))
+            }
+        };
+        if let Some(replica) = self.replica(partition) {
+            self.note_read(&replica, key, record.as_ref());
+        }
+        Ok(Stored { record, staleness_ms })
+    }
+
+    /// Reads a key's record if that needs neither the core nor the disk; never waits.
+    pub fn read_quickly(
+        &self,
+        partition: PartitionId,
+        key: &[u8],
+        consistency: Consistency,
+    ) -> Option<Result<Stored, PeerRefusal>> {
+        let replica = match self.replica_to_read(partition, key) {
+            Ok(replica) => replica,
+            Err(refusal) => return Some(Err(refusal)),
+        };
+        let as_of = match consistency {
+            Consistency::Linearizable => None,
+            Consistency::Stale => match self.as_of(partition) {
+                None => {
+                    let epoch = self.view.epoch();
+                    return Some(Err(PeerRefusal::NoReplica { epoch }));
+                }
+                known => known,
+            },
+        };
+        let quick = match consistency {
+            Consistency::Linearizable => self.read_under_lease(&replica.gate, partition, key),
+            Consistency::Stale => self.read_in_memory(partition, key).transpose()?,
+        };
+        match quick {
+            Ok(Quick::Value(record)) => {
+                let staleness_ms = match as_of {
+                    None => {
+                        self.counters.lease.increment(1);
+                        None
+                    }
+                    Some(as_of) => {
+                        // Without an age the read is made again, off the quick way.
+                        let age_ms = as_of.age_ms()?;
+                        self.counters.stale.increment(1);
+                        Some(age_ms)
+                    }
+                };
+                self.note_read(&replica, key, record.as_ref());
+                Some(Ok(Stored { record, staleness_ms }))
+            }
+            Ok(Quick::Disk | Quick::NoLease) => None,
+            Err(error) => Some(Err(self.failed(partition, &error))),
+        }
+    }
+
+    fn replica_to_read(
+        &self,
+        partition: PartitionId,
+        key: &[u8],
+    ) -> Result<LocalReplica, PeerRefusal> {
+        check_key(key).map_err(|_| PeerRefusal::OutOfLimits)?;
+        if self.closing.load(Ordering::Acquire) {
+            return Err(PeerRefusal::ShuttingDown);
+        }
+        self.replica(partition).ok_or_else(|| PeerRefusal::NoReplica { epoch: self.view.epoch() })
+    }
+
+    pub(crate) fn note_read(&self, replica: &LocalReplica, key: &[u8], record: Option<&Bytes>) {
+        replica.note_read();
+        self.hot_keys.note_read(key, record.map_or(0, Bytes::len));
+    }
+
+    /// Whether a value that was read has expired by the leader's clock.
+    fn has_expired(&self, partition: PartitionId, record: &Bytes) -> bool {
+        let clock = self.replica(partition).map(|replica| replica.gate.clock_ms(clock::now()));
+        clock.is_some_and(|clock_ms| expires_ms(record) <= clock_ms)
+    }
+
+    /// Brings the partition's clock forward.
+    pub(crate) async fn tick(
+        &self,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> Result<(), PeerRefusal> {
+        let (reply, answer) = ReplyTo::task(None);
+        self.core.write(partition, Command::Tick, reply);
+        match self.outcome(answer, deadline).await? {
+            (Reply::Written(_), _) => Ok(()),
+            (reply, _) => Err(refusal_of(reply, self.view.epoch())),
+        }
+    }
+
+    /// Gives the leadership of a group away.
+    pub async fn transfer(
+        &self,
+        group: GroupId,
+        to: NodeId,
+        deadline: Instant,
+    ) -> Result<(), PeerRefusal> {
+        let (reply, answer) = ReplyTo::task(None);
+        self.core.request(Event::TransferLeadership { group, to, reply });
+        match self.outcome(answer, deadline).await? {
+            (Reply::Done, _) => Ok(()),
+            (reply, _) => Err(refusal_of(reply, self.view.epoch())),
+        }
+    }
+
+    /// Has group 0 go on from this node alone.
+    pub async fn recover_group0(
+        &self,
+        gone: BTreeSet<NodeId>,
+        deadline: Instant,
+    ) -> Result<(), PeerRefusal> {
+        let (reply, answer) = ReplyTo::task(None);
+        self.core.request(Event::RecoverGroup0 { gone, reply });
+        match self.outcome(answer, deadline).await? {
+            (Reply::Done, _) => Ok(()),
+            (reply, _) => Err(refusal_of(reply, self.view.epoch())),
+        }
+    }
+
+    /// The shares of the rate limits of a node of which clients ask this, if this node leads group 0.
+    pub fn rate_shares(
+        &self,
+        node: NodeId,
+        asked: RatesByPrefix,
+    ) -> Result<RatesByPrefix, PeerRefusal> {
+        let view = self.view.load().ok_or(PeerRefusal::NotInitialised)?;
+        let group0 = self.groups.load().get(GroupId::CLUSTER).cloned();
+        if !group0.as_ref().is_some_and(|group| group.leads_here) {
+            let leader = group0.and_then(|group| group.leader);
+            return Err(PeerRefusal::NotLeader { leader, epoch: view.epoch() });
+        }
+        Ok(self.limiter.share_out(node, asked, &view.state).unwrap_or_default())
+    }
+
+    /// Replaces the data here of these partitions by that of other nodes.
+    pub async fn replace_data(&self, partitions: Vec<PartitionId>) {
+        tracing::warn!(
+            "replacing the replicas of {} partitions at an operator's request",
+            partitions.len()
+        );
+        // The replica of group 0 is replaced only if it was set aside.
+        for group in partitions.into_iter().map(GroupId::of_partition).chain([GroupId::CLUSTER]) {
+            self.core.deliver(Event::ReplaceData { group }).await;
+        }
+    }
+
+    /// Waits for the core's answer.
+    pub(crate) async fn outcome(
+        &self,
+        answer: oneshot::Receiver<Answered>,
+        deadline: Instant,
+    ) -> Result<Answered, PeerRefusal> {
+        match timeout_at(deadline.into(), answer).await {
+            Ok(Ok(answered)) => Ok(answered),
+            // The core has stopped, or is too late.
+            Ok(Err(_)) | Err(_) => Err(PeerRefusal::OutcomeUnknown),
+        }
+    }
+
+    /// The replica of a partition on this node, if it has data.
+    pub(crate) fn replica(&self, partition: PartitionId) -> Option<LocalReplica> {
+        let groups = self.groups.load();
+        let replica = groups.of_partition(partition)?.replica.as_ref()?;
+        // A replica that waits for its first snapshot has applied nothing and knows nothing.
+        (replica.gate.applied().get() > 0).then(|| replica.clone())
+    }
+
+    /// Whether the node is an owner of a partition. What follows beside the owners, before its copy
+    /// is complete or during the grace, hears from the leader more often than it gets entries, and
+    /// cannot tell how old its state is.
+    fn owns(&self, partition: PartitionId) -> bool {
+        self.view.with(|view| {
+            view.is_some_and(|view| view.owners(partition).any(|owner| owner == self.node))
+        })
+    }
+
+    /// Begins a read if the lease holds, and has the lease renewed if it ends soon.
+    pub(crate) fn arrive(&self, gate: &ReadGate, partition: PartitionId) -> Option<ReadTicket> {
+        let ticket = gate.arrive(clock::now(), self.renew_within)?;
+        if ticket.renew {
+            self.core.hint(Event::RenewLease { partition });
+        }
+        Some(ticket)
+    }
+
+    fn read_under_lease(
+        &self,
+        gate: &ReadGate,
+        partition: PartitionId,
+        key: &[u8],
+    ) -> Result<Quick, StorageError> {
+        for _ in 0..READ_RETRIES_MAX {
+            let Some(ticket) = self.arrive(gate, partition) else { return Ok(Quick::NoLease) };
+            let generation = gate.generation();
+            // Before the value: a later one may have been extended since.
+            let clock_ms = gate.applied_clock_ms();
+            let record = match self.database.get_cached(partition, generation, key)? {
+                CacheAnswer::Hit(record) => live_at(clock_ms, record),
+                CacheAnswer::NotInMemory => return Ok(Quick::Disk),
+            };
+            if gate.generation() != generation {
+                continue;
+            }
+            let now = clock::now();
+            let has_expired =
+                record.as_ref().is_some_and(|it| expires_ms(it) <= gate.clock_ms(now));
+            return Ok(match gate.still_held(&ticket, now) && !has_expired {
+                true => Quick::Value(record),
+                false => Quick::NoLease,
+            });
+        }
+        Ok(Quick::NoLease)
+    }
+
+    /// Reads after a look at the disk under the lease, or after the core has confirmed the read.
+    async fn read_confirmed(
+        &self,
+        partition: PartitionId,
+        key: &Bytes,
+        deadline: Instant,
+    ) -> Result<Option<Bytes>, PeerRefusal> {
+        if let Some(LocalReplica { gate, .. }) = self.replica(partition)
+            && let Some(ticket) = self.arrive(&gate, partition)
+        {
+            let (generation, clock_ms) = (gate.generation(), gate.applied_clock_ms());
+            let record = live_at(clock_ms, self.read_disk(partition, generation, key).await?);
+            if gate.generation() == generation && gate.still_held(&ticket, clock::now()) {
+                self.counters.lease.increment(1);
+                return Ok(record);
+            }
+        }
+        self.confirm(partition, deadline).await?;
+        self.counters.round.increment(1);
+        self.read_current(partition, key).await
+    }
+
+    /// Has the core make sure that this replica leads, and has applied all that was committed before.
+    pub(crate) async fn confirm(
+        &self,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> Result<(), PeerRefusal> {
+        let (reply, answer) = ReplyTo::task(None);
+        self.core.read(partition, reply);
+        match timeout_at(deadline.into(), answer).await {
+            Ok(Ok((Reply::Readable, _))) => Ok(()),
+            Ok(Ok((reply, _))) => Err(refusal_of(reply, self.view.epoch())),
+            Ok(Err(_stopped)) => Err(PeerRefusal::ShuttingDown),
+            Err(_elapsed) => Err(PeerRefusal::Expired),
+        }
+    }
+
+    /// Reads what this replica has applied, wherever it is.
+    async fn read_current(
+        &self,
+        partition: PartitionId,
+        key: &Bytes,
+    ) -> Result<Option<Bytes>, PeerRefusal> {
+        for _ in 0..READ_RETRIES_MAX {
+            let no_replica = || PeerRefusal::NoReplica { epoch: self.view.epoch() };
+            let replica = self.replica(partition).ok_or_else(no_replica)?;
+            let generation = replica.gate.generation();
+            let clock_ms = replica.gate.applied_clock_ms();
+            let cached = self.database.get_cached(partition, generation, key);
+            let record = match cached.map_err(|error| self.failed(partition, &error))? {
+                CacheAnswer::Hit(record) => record,
+                CacheAnswer::NotInMemory => self.read_disk(partition, generation, key).await?,
+            };
+            if self.is_current(partition, &replica, generation) {
+                return Ok(live_at(clock_ms, record));
+            }
+        }
+        Err(PeerRefusal::Overloaded)
+    }
+
+    /// As [`LocalStore::read_current`], from memory alone; none if that is not possible.
+    fn read_in_memory(
+        &self,
+        partition: PartitionId,
+        key: &[u8],
+    ) -> Result<Option<Quick>, StorageError> {
+        let Some(replica) = self.replica(partition) else { return Ok(None) };
+        let generation = replica.gate.generation();
+        let CacheAnswer::Hit(record) = self.database.get_cached(partition, generation, key)? else {
+            return Ok(None);
+        };
+        let current = self.is_current(partition, &replica, generation);
+        let record = live_at(replica.gate.clock_ms(clock::now()), record);
+        Ok(current.then_some(Quick::Value(record)))
+    }
+
+    /// Whether data that was just read was still this replica's: data of a replica that ended, or
+    /// of a generation that was replaced, may have been swept while it was read.
+    pub(crate) fn is_current(
+        &self,
+        partition: PartitionId,
+        replica: &LocalReplica,
+        generation: Generation,
+    ) -> bool {
+        let same = |now: LocalReplica| Arc::ptr_eq(&now.gate, &replica.gate);
+        self.replica(partition).is_some_and(same) && replica.gate.generation() == generation
+    }
+
+    pub(crate) async fn read_disk(
+        &self,
+        partition: PartitionId,
+        generation: Generation,
+        key: &Bytes,
+    ) -> Result<Option<Bytes>, PeerRefusal> {
+        self.counters.disk.increment(1);
+        let (database, key) = (self.database.clone(), key.clone());
+        let permit = Arc::clone(&self.disk_reads.0).acquire_owned().await;
+        let read = move || {
+            let _permit = permit;
+            database.get(partition, generation, &key)
+        };
+        match tokio::task::spawn_blocking(read).await {
+            Ok(read) => read.map_err(|error| self.failed(partition, &error)),
+            Err(interrupted) => Err(PeerRefusal::Storage { reason: interrupted.to_string() }),
+        }
+    }
+
+    /// The answer to a read that the store cannot serve.
+    pub(crate) fn failed(&self, partition: PartitionId, error: &StorageError) -> PeerRefusal {
+        let reason = error.to_string();
+        if self.counters.failures.failed(partition, &reason) {
+            tracing::error!(%partition, "a read failed: {reason}");
+        }
+        let group = GroupId::of_partition(partition);
+        self.core.hint(Event::DataUnreadable { group, reason: chain(error) });
+        PeerRefusal::Storage { reason }
+    }
+
+    /// How new this node's replica is at the least, for a stale read that begins now. None on a node that does
+    /// not own the partition, and on one that has not caught up since its process started.
+    fn as_of(&self, partition: PartitionId) -> Option<AsOf> {
+        let replica = self.replica(partition).filter(|_| self.owns(partition))?;
+        let gate = Arc::clone(&replica.gate);
+        let ticket = gate.arrive(clock::now(), Duration::ZERO);
+        let complete_at = gate.complete_at();
+        (ticket.is_some() || complete_at.is_some()).then_some(AsOf { gate, ticket, complete_at })
+    }
+}

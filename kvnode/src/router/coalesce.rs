@@ -1,0 +1,131 @@
+//! Requests that callers share: of all who ask the same at a time, one sends the request, and the others wait for its
+//! answer.
+//!
+//! A caller joins only a request that has not left yet, so the answer is as new as if it had sent one of its own.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{OnceCell, Semaphore};
+use tokio::time::timeout;
+
+/// A request leaves when the one before it has its answer, or after this long: that one may hang.
+const PATIENCE: Duration = Duration::from_millis(10);
+
+/// Requests that can be joined, by what they ask.
+#[derive(Debug)]
+pub(super) struct Coalesced<K, V> {
+    lanes: Mutex<HashMap<K, Arc<Lane<V>>>>,
+}
+
+/// The requests that ask the same.
+#[derive(Debug)]
+struct Lane<V> {
+    /// Held by the one that is under way.
+    turn: Semaphore,
+    /// The one that has not left yet.
+    next: Mutex<Option<Arc<OnceCell<V>>>>,
+}
+
+/// A caller's place in a lane, which goes with the last one.
+struct Place<'a, K: Hash + Eq, V> {
+    joined: &'a Coalesced<K, V>,
+    key: &'a K,
+    lane: Arc<Lane<V>>,
+}
+
+impl<K, V> Default for Coalesced<K, V> {
+    fn default() -> Self {
+        Self { lanes: Mutex::default() }
+    }
+}
+
+impl<K: Hash + Eq + Clone, V: Clone> Coalesced<K, V> {
+    /// The answer to `request`, or to an equal one that leaves after this call.
+    pub async fn ask(&self, key: &K, request: impl Future<Output = V>) -> V {
+        let place = self.enter(key);
+        let lane = &place.lane;
+        let shared = Arc::clone(lock(&lane.next).get_or_insert_default());
+        let send = async || {
+            let _turn = timeout(PATIENCE, lane.turn.acquire()).await;
+            // From here on nobody joins it any more.
+            lock(&lane.next).take_if(|next| Arc::ptr_eq(next, &shared));
+            request.await
+        };
+        shared.get_or_init(send).await.clone()
+    }
+
+    fn enter<'a>(&'a self, key: &'a K) -> Place<'a, K, V> {
+        let mut lanes = lock(&self.lanes);
+        let lane = match lanes.get(key) {
+            Some(lane) => Arc::clone(lane),
+            None => {
+                let lane = Arc::new(Lane { turn: Semaphore::new(1), next: Mutex::default() });
+                lanes.insert(key.clone(), Arc::clone(&lane));
+                lane
+            }
+        };
+        Place { joined: self, key, lane }
+    }
+}
+
+impl<K: Hash + Eq, V> Drop for Place<'_, K, V> {
+    fn drop(&mut self) {
+        let mut lanes = lock(&self.joined.lanes);
+        // The table's and this one.
+        if Arc::strong_count(&self.lane) == 2 {
+            lanes.remove(self.key);
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use futures_util::future::join_all;
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_answer_is_never_older_than_its_question() {
+        let (joined, clock) = (Coalesced::default(), AtomicU64::new(0));
+        let sent = AtomicU64::new(0);
+        let ask = async |caller: u64| {
+            for _ in 0..200 {
+                let asked = clock.fetch_add(1, Ordering::SeqCst);
+                let answer = joined.ask(&"key", async {
+                    sent.fetch_add(1, Ordering::SeqCst);
+                    let read = clock.fetch_add(1, Ordering::SeqCst);
+                    sleep(Duration::from_micros(caller % 7 * 100)).await;
+                    read
+                });
+                assert!(answer.await > asked);
+            }
+        };
+        join_all((0..16).map(ask)).await;
+        assert!(sent.load(Ordering::SeqCst) < 16 * 200 / 4, "few were shared: {sent:?}");
+        assert!(lock(&joined.lanes).is_empty());
+    }
+
+    #[tokio::test]
+    async fn when_the_sender_gives_up_another_caller_sends() {
+        let joined = Coalesced::default();
+        let hanging = joined.ask(&1, std::future::pending());
+        let answered = async {
+            sleep(Duration::from_millis(1)).await;
+            joined.ask(&1, async { "answer" }).await
+        };
+        let (gave_up, answer) = tokio::join!(timeout(Duration::from_millis(50), hanging), answered);
+        assert!(gave_up.is_err());
+        assert_eq!(answer, "answer");
+        assert!(lock(&joined.lanes).is_empty());
+    }
+}

@@ -1,0 +1,89 @@
+//! How nodes ask each other what happened in partitions that somebody watches.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kvcore::outline::{Anchor, AppliedLog};
+use kvcore::partition::{KeyEvent, WriteOutcome};
+use kvcore::{LogIndex, Version};
+use placement::PartitionId;
+use serde::{Deserialize, Serialize};
+
+/// Time for an answer to reach the node that asked: it is sent that much before that node gives up.
+pub const ON_THE_WAY: Duration = Duration::from_millis(1500);
+
+/// From when on a partition keeps its events.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Kept {
+    /// All events after this version are there.
+    pub after: Version,
+    /// A replica that has this version keeps them, too.
+    pub since: Version,
+    /// What the leader had applied when it responded. Since feature level 8.
+    pub log: Option<AppliedLog>,
+}
+
+/// How far somebody has followed a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventCursor {
+    /// The partition.
+    pub partition: PartitionId,
+    /// Its events after this version are wanted.
+    pub after: Version,
+    /// The version with which events came to be kept: a replica that does not have it knows nothing of that yet.
+    pub kept_since: Version,
+    /// Nothing is new before an entry after this one.
+    pub seen: LogIndex,
+}
+
+/// What a node can tell those who follow partitions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EventsFound {
+    /// Partitions in which something happened.
+    pub news: Vec<PartitionNews>,
+    /// Partitions that do not have all of the wanted events any more.
+    pub gone: Vec<PartitionId>,
+    /// Partitions that another node has to be asked about.
+    pub elsewhere: Vec<PartitionId>,
+    /// For partitions with news, an entry that is at least as new. On the wire, these follow separately.
+    #[serde(skip)]
+    pub anchors: BTreeMap<PartitionId, Anchor>,
+}
+
+/// What happened in a partition.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartitionNews {
+    /// The partition.
+    pub partition: PartitionId,
+    /// Its events, in order.
+    pub events: Vec<KeyEvent>,
+    /// Nothing else happened up to this version.
+    pub through: Version,
+    /// The entry that was the last one applied.
+    pub seen: LogIndex,
+}
+
+impl Kept {
+    /// What the outcome of the command says, without the log.
+    #[must_use]
+    pub fn of(outcome: WriteOutcome) -> Option<Self> {
+        let WriteOutcome::EventsKept { after, version } = outcome else { return None };
+        Some(Self { after, since: version, log: None })
+    }
+}
+
+impl EventsFound {
+    /// Whether there is nothing to tell.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.news.is_empty() && self.gone.is_empty() && self.elsewhere.is_empty()
+    }
+
+    /// Bytes on the wire, roughly.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let events = self.news.iter().flat_map(|news| &news.events);
+        let events: usize = events.map(|event| 24 + event.key.len()).sum();
+        events + 32 * self.news.len() + 4 * (self.gone.len() + self.elsewhere.len())
+    }
+}

@@ -1,0 +1,425 @@
+//! What nodes ask of each other and answer, beside the messages of their cores.
+//!
+//! Both enums are stored on the wire by position: new kinds are added at the end. A node that does
+//! not know a kind refuses that one request as malformed and goes on.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use kvapi::Consistency;
+use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, Registration};
+use kvcore::identity::Fence;
+use kvcore::outline::Anchor;
+use kvcore::partition::{Command, WriteOutcome};
+use kvcore::report::NodeReport;
+use kvcore::{ClusterId, GroupId, Level, LogIndex, Revision, SnapshotId};
+use placement::{Epoch, NodeId, PartitionId};
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use super::compaction::{CompactionCall, CompactionReport};
+use super::events::{EventCursor, EventsFound, Kept};
+use super::listing::{KeyRange, Listed};
+use super::timings::WriteTimings;
+use crate::observability::hot_keys::HottestKeys;
+use crate::observability::traffic::{History, StepNumber};
+use crate::rate_limits::RatesByPrefix;
+
+/// A request from one node to another. None is ever forwarded by its receiver, but for
+/// [`PeerRequest::Register`], which goes to group 0's leader as [`PeerRequest::Cluster`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PeerRequest {
+    /// A client's command; executed if the receiver leads the partition.
+    Write {
+        /// The key's partition, as the sender's ring has it.
+        partition: PartitionId,
+        /// The command.
+        command: Command,
+    },
+    /// A client's read.
+    Read {
+        /// The key's partition, as the sender's ring has it.
+        partition: PartitionId,
+        /// The key.
+        key: Bytes,
+        /// How fresh the value must be.
+        consistency: Consistency,
+    },
+    /// Who the receiver is.
+    Identify,
+    /// Accept this founding for ever, and found the receiver's replicas.
+    AcceptFounding(Box<ClusterState>),
+    /// Enter a node into the directory.
+    Register(Registration),
+    /// A command for group 0; executed if the receiver leads it.
+    Cluster(ClusterCommand),
+    /// The receiver's view, if it is newer.
+    FetchView {
+        /// Revision of the sender's view.
+        newer_than: Revision,
+    },
+    /// A piece of a snapshot file that the receiver holds.
+    SnapshotChunk {
+        /// The snapshot's group.
+        group: GroupId,
+        /// The file.
+        id: SnapshotId,
+        /// Which piece, counted from 0.
+        number: u32,
+    },
+    /// Give the leadership of a group away; executed if the receiver leads it.
+    TransferLeadership {
+        /// The group.
+        group: GroupId,
+        /// The node to lead it.
+        to: NodeId,
+    },
+    /// The founding that the receiver accepted.
+    FetchFounding,
+    /// What the receiver tells of its disk and its replicas.
+    Report,
+    /// The newest feature level that the receiver supports. Who refuses it as malformed supports the first.
+    SupportedLevel,
+    /// Have group 0, which has lost its majority, go on from the receiver alone. Since feature level 2.
+    RecoverGroup0 {
+        /// Nodes that are given up for it.
+        gone: BTreeSet<NodeId>,
+    },
+    /// Replace the receiver's data of these partitions by that of other nodes. Since feature level 3.
+    ReplaceData {
+        /// The partitions.
+        partitions: Vec<PartitionId>,
+    },
+    /// List keys of these partitions, as far as the receiver leads them. Since feature level 4.
+    List {
+        /// The partitions.
+        partitions: Vec<PartitionId>,
+        /// Which keys.
+        range: KeyRange,
+    },
+    /// Have a partition keep its events; executed if the receiver leads it. Since feature level 4.
+    KeepEvents {
+        /// The partition.
+        partition: PartitionId,
+    },
+    /// Tell what happened after these cursors, or wait until something does. Since feature level 4.
+    Events {
+        /// How far the sender is.
+        cursors: Vec<EventCursor>,
+    },
+    /// Tell which keys are read and written most at the receiver. Since feature level 4.
+    HotKeys,
+    /// The last entry that the receiver, which leads the partition, has applied: who has it too has all that was
+    /// committed when the request left. Since feature level 4.
+    ReadIndex {
+        /// The partition.
+        partition: PartitionId,
+    },
+    /// Tell the sender its shares of the rate limits; answered if the receiver leads group 0. Since feature level 4.
+    RateShares {
+        /// What clients ask of the sender.
+        asked: RatesByPrefix,
+    },
+    /// Tell how many requests of clients the receiver answered in the steps after this one. Since feature level 5.
+    Traffic {
+        /// The last step that the sender knows.
+        after: StepNumber,
+    },
+    /// Start a compaction of the receiver's store, or report its progress. Since feature level 7.
+    Compaction(CompactionCall),
+    /// The sender is about to stop. Since feature level 8.
+    Fenced {
+        /// Why.
+        fence: Fence,
+        /// Its name and address; the receiver's directory may not have it.
+        sender: String,
+    },
+}
+
+/// The answer to a [`PeerRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PeerAnswer {
+    /// The command was applied.
+    Written(WriteOutcome),
+    /// The value that was read.
+    Value {
+        /// The record as it is stored; none if the key is absent.
+        record: Option<Bytes>,
+        /// For a stale read: milliseconds since the replica last had everything committed.
+        staleness_ms: Option<u64>,
+    },
+    /// Who the answering node is.
+    Identity(Box<Identity>),
+    /// The founding is accepted, durably.
+    FoundingAccepted,
+    /// The command for group 0 was applied, with this outcome.
+    Cluster(ClusterOutcome),
+    /// The node stands in the directory; here is the cluster it belongs to now.
+    Registered(Box<ClusterState>),
+    /// What the answering node knows of the cluster.
+    View {
+        /// Its view, if newer than what was asked for.
+        newer: Option<Box<ClusterState>>,
+        /// Whether it leads group 0 or hears from the node that does, so that what it has is new.
+        confirmed: bool,
+    },
+    /// A piece of a snapshot file.
+    Chunk(Bytes),
+    /// The request was not served.
+    Refused(PeerRefusal),
+    /// The leadership moved.
+    Transferred,
+    /// The founding that the answering node accepted; none if it came to its cluster otherwise.
+    Founding(Option<Box<ClusterState>>),
+    /// The answering node's disk and replicas.
+    Report(Box<NodeReport>),
+    /// The number of the newest feature level that the answering node supports, which may be newer than any
+    /// that is known here.
+    SupportedLevel(u8),
+    /// The command was applied, and took long. Since feature level 2.
+    WrittenSlowly {
+        /// The command's outcome.
+        outcome: WriteOutcome,
+        /// Where the time went.
+        spent: WriteTimings,
+    },
+    /// What was ordered is done, or has begun. Since feature level 2.
+    Done,
+    /// The keys that were found, in order. Since feature level 4.
+    Listed(Listed),
+    /// What happened. Since feature level 4.
+    Events(EventsFound),
+    /// The hottest keys. Since feature level 4.
+    HotKeys(HottestKeys),
+    /// The last entry that was applied. Since feature level 4.
+    ReadIndex(LogIndex),
+    /// Shares of the rate limits; empty if they stay as they are. Since feature level 4.
+    RateShares(RatesByPrefix),
+    /// The requests of clients that were answered. Since feature level 5.
+    Traffic(History),
+    /// The last compaction that was requested. Since feature level 7.
+    Compaction(CompactionReport),
+    /// The partition keeps its events. Since feature level 8.
+    Kept(Kept),
+    /// What happened, with [`EventsFound::anchors`]. Since feature level 8.
+    AnchoredEvents(EventsFound, BTreeMap<PartitionId, Anchor>),
+}
+
+/// Who a node is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// What it says of itself.
+    pub registration: Registration,
+    /// The cluster that it accepted, for ever.
+    pub cluster: Option<ClusterId>,
+}
+
+/// Why a node did not serve a request. Only [`PeerRefusal::OutcomeUnknown`] leaves anything open:
+/// every other one means that nothing was changed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
+pub enum PeerRefusal {
+    /// It knows no cluster yet.
+    #[error("the node does not belong to a cluster yet")]
+    NotInitialised,
+    /// It does not lead the group.
+    #[error("the node does not lead the group")]
+    NotLeader {
+        /// The leader that it knows.
+        leader: Option<NodeId>,
+        /// Its epoch.
+        epoch: Epoch,
+    },
+    /// It holds no replica of the group.
+    #[error("the node holds no replica of the group")]
+    NoReplica {
+        /// Its epoch.
+        epoch: Epoch,
+    },
+    /// A queue is full.
+    #[error("the node is overloaded")]
+    Overloaded,
+    /// Another leader's entry took the command's place.
+    #[error("the command was overwritten by another leader's entry")]
+    Overwritten,
+    /// The command was proposed, and what became of it cannot be known.
+    #[error("the outcome is unknown")]
+    OutcomeUnknown,
+    /// The deadline had passed when the request arrived.
+    #[error("the deadline had passed when the request arrived")]
+    Expired,
+    /// It belongs to another cluster.
+    #[error("the node belongs to cluster {cluster}")]
+    OtherCluster {
+        /// Its cluster.
+        cluster: ClusterId,
+    },
+    /// The founding is not one that it can accept.
+    #[error("invalid bootstrap request: {reason}")]
+    BadFounding {
+        /// Why.
+        reason: String,
+    },
+    /// Group 0 refused the command.
+    #[error("the cluster rejected the request: {0}")]
+    Cluster(ClusterRefusal),
+    /// It does not have the snapshot, or not this piece.
+    #[error("the node does not have the snapshot")]
+    NoSnapshot,
+    /// A part of the command exceeds a limit.
+    #[error("a part of the request exceeds a limit of the node")]
+    OutOfLimits,
+    /// Its disk has no room.
+    #[error("the node's disk is full")]
+    DiskFull,
+    /// Its store could not be read or written.
+    #[error("the node's store failed: {reason}")]
+    Storage {
+        /// The store's own words.
+        reason: String,
+    },
+    /// It does not understand the request.
+    #[error("the node does not support the request")]
+    Malformed,
+    /// It is about to stop.
+    #[error("the node is shutting down")]
+    ShuttingDown,
+    /// The state of the group does not allow it now; it may soon.
+    #[error("the group's current state does not allow the request")]
+    NotNow,
+    /// Its budget for copies is used up for the moment, or copies are paused: ask again.
+    #[error("the node's transfer limit is reached")]
+    CopyBudget,
+    /// The partition takes no writes for now. On the wire this is the command's outcome.
+    #[error("the partition is read-only")]
+    ReadOnly {
+        /// Until when, in unix milliseconds.
+        until_ms: u64,
+    },
+    /// Too few nodes of the partition keep up with writes. Since feature level 7.
+    #[error("writes are throttled: {0}")]
+    Throttled(kvcore::flow::Limit),
+}
+
+impl PeerRequest {
+    /// Bytes that the request takes in memory and in a frame, roughly; used for limits only.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        const OVERHEAD: usize = 64;
+        OVERHEAD
+            + match self {
+                Self::Write { partition: _, command } => command.size(),
+                Self::Read { partition: _, key, consistency: _ } => key.len(),
+                Self::AcceptFounding(state) => state_size(state),
+                Self::Identify
+                | Self::Register(_)
+                | Self::Cluster(_)
+                | Self::FetchView { .. }
+                | Self::SnapshotChunk { .. }
+                | Self::TransferLeadership { .. }
+                | Self::FetchFounding
+                | Self::Report
+                | Self::KeepEvents { .. }
+                | Self::HotKeys
+                | Self::ReadIndex { .. }
+                | Self::Traffic { .. }
+                | Self::Compaction(_)
+                | Self::Fenced { .. }
+                | Self::SupportedLevel => 512,
+                Self::RecoverGroup0 { gone } => 16 * gone.len(),
+                Self::ReplaceData { partitions } => 4 * partitions.len(),
+                Self::List { partitions, range } => {
+                    let after = range.after.as_ref().map_or(0, Bytes::len);
+                    4 * partitions.len() + range.prefix.len() + after
+                }
+                Self::Events { cursors } => 28 * cursors.len(),
+                Self::RateShares { asked } => rates_size(asked),
+            }
+    }
+}
+
+impl From<Kept> for PeerAnswer {
+    fn from(kept: Kept) -> Self {
+        match kept {
+            Kept { after, since: version, log: None } => {
+                Self::Written(WriteOutcome::EventsKept { after, version })
+            }
+            Kept { log: Some(_), .. } => Self::Kept(kept),
+        }
+    }
+}
+
+impl From<EventsFound> for PeerAnswer {
+    fn from(mut found: EventsFound) -> Self {
+        match std::mem::take(&mut found.anchors) {
+            anchors if anchors.is_empty() => Self::Events(found),
+            anchors => Self::AnchoredEvents(found, anchors),
+        }
+    }
+}
+
+impl PeerAnswer {
+    /// Why this is not the answer that was waited for: a refusal says so, and an answer to something else leaves
+    /// everything open.
+    #[must_use]
+    pub fn into_refusal(self) -> PeerRefusal {
+        if let Self::Refused(refusal) = self { refusal } else { PeerRefusal::OutcomeUnknown }
+    }
+
+    /// The newest feature level that both nodes support, from the answer to [`PeerRequest::SupportedLevel`]. A
+    /// program that does not know the question supports the first.
+    #[must_use]
+    pub fn supported_level(&self) -> Level {
+        match self {
+            Self::SupportedLevel(newest) => Level::try_from(*newest).unwrap_or(Level::NEWEST),
+            _ => Level::FIRST,
+        }
+    }
+
+    /// Bytes that the answer takes in memory and in a frame, roughly; used for limits only.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        const OVERHEAD: usize = 64;
+        OVERHEAD
+            + match self {
+                Self::Value { record, staleness_ms: _ } => record.as_ref().map_or(0, Bytes::len),
+                Self::Chunk(bytes) => bytes.len(),
+                Self::Registered(state)
+                | Self::View { newer: Some(state), .. }
+                | Self::Founding(Some(state)) => state_size(state),
+                Self::Listed(listed) => {
+                    let record = |(key, record): &(Bytes, Bytes)| 16 + key.len() + record.len();
+                    24 * listed.elsewhere.len() + listed.records.iter().map(record).sum::<usize>()
+                }
+                Self::Events(found) => found.size(),
+                Self::AnchoredEvents(found, anchors) => found.size() + 28 * anchors.len(),
+                Self::Kept(kept) => kept.log.as_ref().map_or(0, |it| size_of_val(&it.tenures[..])),
+                Self::HotKeys(keys) => keys.size(),
+                Self::RateShares(shares) => rates_size(shares),
+                Self::Traffic(history) => history.size(),
+                Self::Report(report) => 1024 + 192 * report.replicas.len(),
+                Self::Written(_)
+                | Self::WrittenSlowly { .. }
+                | Self::Identity(_)
+                | Self::FoundingAccepted
+                | Self::Cluster(_)
+                | Self::View { newer: None, .. }
+                | Self::Refused(_)
+                | Self::Transferred
+                | Self::Done
+                | Self::ReadIndex(_)
+                | Self::Compaction(_)
+                | Self::Founding(None)
+                | Self::SupportedLevel(_) => 128,
+            }
+    }
+}
+
+fn rates_size(rates: &RatesByPrefix) -> usize {
+    rates.keys().map(|prefix| 24 + prefix.len()).sum()
+}
+
+/// Bytes of a cluster state on the wire, roughly.
+pub(crate) fn state_size(state: &ClusterState) -> usize {
+    let members: usize = state.replicas.iter().map(|replicas| 8 + 24 * replicas.len()).sum();
+    members + 48 * state.history.len() + 512 * state.nodes.len() + 16 * state.ring.tokens().len()
+}

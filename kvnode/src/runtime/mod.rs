@@ -1,0 +1,7 @@
+//! The process and its machine: memory, clocks, threads, sockets and panics.
+
+pub(crate) mod allocator;
+pub mod clock;
+pub mod fatal;
+pub mod listen;
+pub(crate) mod threads;

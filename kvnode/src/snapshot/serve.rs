@@ -1,0 +1,192 @@
+//! Giving chunks of this node's snapshots to others.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kvcore::cluster::CopyLimits;
+use kvcore::{Event, GroupId, SnapshotId};
+use metrics::{counter, gauge};
+use placement::NodeId;
+use storage::Database;
+use storage::snapshot::ChunkError;
+use tokio::sync::{Semaphore, watch};
+
+use super::limits::of_voters;
+use super::throttle::{Direction, Throttle};
+use crate::core_handle::CoreHandle;
+use crate::rpc::messages::{PeerAnswer, PeerRefusal};
+use crate::runtime::threads::Threads;
+use crate::transport::Answerer;
+use crate::view::ViewHandle;
+
+/// Chunks that are read and wait to be sent at a time, for all takers: the memory of serving.
+const SERVED_MAX: usize = 4;
+/// A taker that asked for nothing for this long does not count among the copies at a time, unless
+/// it has taken the last chunk and does not count from then on.
+const TAKER_IDLE_MAX: Duration = Duration::from_secs(5);
+/// A request waits this long for the budget before its sender is told that it waits: less than the
+/// sender's own patience.
+const BUDGET_PATIENCE: Duration = Duration::from_secs(2);
+
+/// A fault of tests: the first so many chunks leave with a flipped bit.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ChunkFault(Arc<AtomicU32>);
+
+impl ChunkFault {
+    pub fn new(chunks: u32) -> Self {
+        Self(Arc::new(AtomicU32::new(chunks)))
+    }
+
+    fn apply(&self, bytes: Bytes) -> Bytes {
+        let left = |left: u32| left.checked_sub(1);
+        if self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, left).is_err() {
+            return bytes;
+        }
+        let mut damaged = bytes.to_vec();
+        let middle = damaged.len() / 2;
+        if let Some(byte) = damaged.get_mut(middle) {
+            *byte ^= 1;
+        }
+        damaged.into()
+    }
+}
+
+/// When each copy that is served last asked for a chunk.
+type Takers = HashMap<(NodeId, GroupId), Instant>;
+
+/// Gives chunks of this node's snapshots to others. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct SnapshotSource {
+    database: Database,
+    core: CoreHandle,
+    threads: Threads,
+    views: ViewHandle,
+    /// For the moves of plans.
+    moves: Budget,
+    /// For replicas that vote and fell behind.
+    voters: Budget,
+    reads: Arc<Semaphore>,
+    fault: ChunkFault,
+}
+
+/// What copies of one kind may use together.
+#[derive(Clone, Debug)]
+struct Budget {
+    throttle: Arc<Throttle>,
+    limits: watch::Receiver<CopyLimits>,
+    takers: Arc<Mutex<Takers>>,
+}
+
+impl SnapshotSource {
+    pub fn new(
+        database: Database,
+        core: CoreHandle,
+        threads: Threads,
+        views: ViewHandle,
+        limits: watch::Receiver<CopyLimits>,
+        fault: ChunkFault,
+    ) -> Self {
+        Self {
+            database,
+            core,
+            threads,
+            views,
+            moves: Budget::new(limits),
+            voters: Budget::new(of_voters()),
+            reads: Arc::new(Semaphore::new(SERVED_MAX)),
+            fault,
+        }
+    }
+
+    /// Answers with a chunk, and tells the core that the copy goes on.
+    pub async fn serve(
+        self,
+        to: NodeId,
+        group: GroupId,
+        id: SnapshotId,
+        number: u32,
+        answerer: Answerer,
+    ) {
+        let budget = if self.views.restores(to, group) { &self.voters } else { &self.moves };
+        if !budget.admit(to, group) {
+            answerer.refuse(PeerRefusal::CopyBudget);
+            return;
+        }
+        let room = async {
+            // In this order: who waits for its budget must not keep others from reading.
+            budget.throttle.acquire(0).await;
+            self.reads.acquire().await.expect("the semaphore is never closed")
+        };
+        let Ok(_read) = tokio::time::timeout(BUDGET_PATIENCE, room).await else {
+            answerer.refuse(PeerRefusal::CopyBudget);
+            return;
+        };
+        let database = self.database.clone();
+        let read = self.threads.run(move || database.snapshots().chunk_at(id, number)).await;
+        match read {
+            Ok(Ok(chunk)) => {
+                let sent = chunk.bytes.len() as u64;
+                budget.throttle.charge(sent);
+                if chunk.last {
+                    budget.with_takers(|takers| takers.remove(&(to, group)));
+                    self.tidy();
+                }
+                counter!("ringkv_snapshot_sent_bytes_total").increment(sent);
+                answerer.answer(PeerAnswer::Chunk(self.fault.apply(chunk.bytes)));
+                self.core.hint(Event::SnapshotProgress { group, to, bytes: chunk.end });
+            }
+            Ok(Err(
+                error @ (ChunkError::NoSnapshot(_)
+                | ChunkError::NoChunk { .. }
+                | ChunkError::Damaged(_)),
+            )) => {
+                let partition = group.label();
+                tracing::debug!(%partition, %error, "a chunk of a copy is not served");
+                answerer.refuse(PeerRefusal::NoSnapshot);
+            }
+            Ok(Err(error)) => {
+                let partition = group.label();
+                tracing::warn!(%partition, chunk = number, "cannot read a snapshot to send it: {error}");
+                answerer.refuse(PeerRefusal::Storage { reason: error.to_string() });
+            }
+            Err(_stopping) => answerer.refuse(PeerRefusal::ShuttingDown),
+        }
+    }
+
+    /// Forgets takers that are gone: without a request nobody else does.
+    pub fn tidy(&self) {
+        let count = |budget: &Budget| budget.with_takers(|takers| takers.len());
+        let running = count(&self.moves) + count(&self.voters);
+        gauge!("ringkv_copies_running", "direction" => "out").set(running as f64);
+    }
+}
+
+impl Budget {
+    fn new(limits: watch::Receiver<CopyLimits>) -> Self {
+        let throttle = Arc::new(Throttle::new(Direction::Out, limits.clone()));
+        Self { throttle, limits, takers: Arc::default() }
+    }
+
+    /// Works on the takers that are not idle, and tells how many there are afterwards.
+    fn with_takers<T>(&self, work: impl FnOnce(&mut Takers) -> T) -> T {
+        let now = Instant::now();
+        let mut takers = self.takers.lock().unwrap_or_else(PoisonError::into_inner);
+        takers.retain(|_, last| now.duration_since(*last) < TAKER_IDLE_MAX);
+        work(&mut takers)
+    }
+
+    /// Whether this copy is among those that are served at a time.
+    fn admit(&self, to: NodeId, group: GroupId) -> bool {
+        let allowed = self.limits.borrow().moves_per_node as usize;
+        self.with_takers(|takers| {
+            let admitted = takers.contains_key(&(to, group)) || takers.len() < allowed;
+            if admitted {
+                takers.insert((to, group), Instant::now());
+            }
+            admitted
+        })
+    }
+}

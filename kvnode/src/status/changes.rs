@@ -1,0 +1,165 @@
+//! The task that tells the cluster's life: it looks at what the node knows, and writes a line where
+//! something changed since it last looked. Nothing waits for it, and nothing reports to it.
+
+mod cluster;
+mod disk;
+mod line;
+mod peers;
+mod replicas;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvcore::event::Alarm;
+use placement::NodeId;
+use storage::{DiskGuard, SyncWatch};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+
+use super::node_report::Reporter;
+use super::plans::with_names;
+use crate::core_handle::CoreHandle;
+use crate::observability::alarms::Alarms;
+use crate::transport::Peers;
+use crate::view::{View, ViewHandle};
+use disk::Disk;
+use line::Line;
+use peers::Reached;
+use replicas::Replicas;
+
+/// How often replicas and disk are looked at.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How often it is told how far the moves of a plan are.
+const PROGRESS_EVERY: Duration = Duration::from_secs(10);
+/// Time for the last look.
+const LAST_LOOK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What the task looks at.
+pub(crate) struct Observer {
+    pub node: NodeId,
+    pub view: ViewHandle,
+    pub reporter: Reporter,
+    pub core: CoreHandle,
+    pub alarms: Alarms,
+    pub peers: Peers,
+    pub disk: Arc<DiskGuard>,
+    pub syncs: SyncWatch,
+    /// A sync that takes longer makes the node hand its leaderships on.
+    pub disk_stall: Duration,
+}
+
+/// The running task.
+#[derive(Debug)]
+pub(crate) struct Observing {
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<()>,
+}
+
+impl Observing {
+    /// Tells what is left to tell, and ends the task.
+    pub async fn finish(self) {
+        // A task that has ended needs no word.
+        let _ = self.stop.send(());
+        let _ = timeout(LAST_LOOK_TIMEOUT, self.task).await;
+    }
+}
+
+/// What was told so far.
+struct Told {
+    view: Option<Arc<View>>,
+    replicas: Replicas,
+    peers: Reached,
+    alarms: Vec<Alarm>,
+    disk: Disk,
+    progress: Option<Line>,
+    progress_at: Instant,
+}
+
+impl Observer {
+    /// Starts the task. What is the case now is not told.
+    pub fn start(self) -> Observing {
+        let (stop, stopped) = oneshot::channel();
+        Observing { stop, task: tokio::spawn(self.run(stopped)) }
+    }
+
+    async fn run(self, mut stopped: oneshot::Receiver<()>) {
+        let mut changes = self.view.changes();
+        let mut looks = interval(LOOK_EVERY);
+        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut told = Told {
+            view: self.view.load(),
+            replicas: Replicas::new(self.core.summaries().await),
+            peers: Reached::default(),
+            alarms: Vec::new(),
+            disk: Disk::new(self.disk_stall, self.disk.reserve()),
+            progress: None,
+            progress_at: Instant::now(),
+        };
+        loop {
+            tokio::select! {
+                // The sender lives as long as the view that is held here.
+                _ = changes.changed() => write(self.cluster(&mut told)),
+                _ = looks.tick() => write(self.look(&mut told)),
+                _ = &mut stopped => break,
+            }
+        }
+        let name = |node| self.view.name_of(node);
+        let now = Arc::new(self.core.summaries().await);
+        told.replicas.look(now, Instant::now(), name);
+        write(told.replicas.tell(name));
+    }
+
+    /// What changed in the view of the cluster.
+    fn cluster(&self, told: &mut Told) -> Vec<Line> {
+        let Some(now) = self.view.load() else { return Vec::new() };
+        match told.view.replace(Arc::clone(&now)) {
+            Some(before) => cluster::changes(&before, &now, self.node),
+            None => cluster::founded(&now.state, self.node).into_iter().collect(),
+        }
+    }
+
+    fn look(&self, told: &mut Told) -> Vec<Line> {
+        let at = Instant::now();
+        let mut lines =
+            told.replicas.look(self.reporter.summaries(), at, |it| self.view.name_of(it));
+        if let Some(view) = &told.view {
+            lines.extend(told.peers.look(self.peers.troubles(), view));
+        }
+        lines.extend(self.alarms(told));
+        lines.extend(told.disk.look(self.disk.room(), self.syncs.take_longest()));
+        lines.extend(progress(told, at));
+        lines
+    }
+
+    fn alarms(&self, told: &mut Told) -> Vec<Line> {
+        let before = std::mem::replace(&mut told.alarms, self.alarms.list());
+        let new = told.alarms.iter().filter(|alarm| !before.contains(alarm));
+        let text = |alarm: &Alarm| match &told.view {
+            Some(view) => with_names(alarm, view),
+            None => alarm.to_string(),
+        };
+        new.map(|alarm| Line::error(text(alarm))).collect()
+    }
+}
+
+/// How far the moves are, from time to time and only if they got on.
+fn progress(told: &mut Told, at: Instant) -> Option<Line> {
+    let now = told.view.as_ref().and_then(|view| cluster::progress(&view.state));
+    if now.is_none() {
+        told.progress = None;
+        told.progress_at = at;
+    }
+    if now == told.progress || at.duration_since(told.progress_at) < PROGRESS_EVERY {
+        return None;
+    }
+    told.progress_at = at;
+    told.progress = now;
+    told.progress.clone()
+}
+
+fn write(lines: Vec<Line>) {
+    for line in lines {
+        line.write();
+    }
+}

@@ -1,0 +1,307 @@
+//! What changed between two views of the cluster, as lines of the log.
+//!
+//! Every node sees every state, or a later one: each log tells the life of the whole cluster.
+
+use std::collections::BTreeMap;
+
+use kvapi::plans::MoveStage;
+use kvcore::cluster::{ClusterSettings, ClusterState, Health, RateLimits};
+use migration::{AbortReason, Move, Obstacle, Phase, Plan, PlanKind, Stage, Step, why};
+use placement::{Epoch, NodeId};
+
+use super::line::Line;
+use crate::status::plans::{change, name_of, stage, with_names};
+use crate::view::View;
+
+/// The lines of all that changed, for the log of the node `here`. Equal views have none.
+pub(crate) fn changes(old: &View, new: &View, here: NodeId) -> Vec<Line> {
+    let mut lines = Vec::new();
+    directory(&old.state, &new.state, &mut lines);
+    health(&old.state, &new.state, here, &mut lines);
+    draft(old, new, &mut lines);
+    lines.extend(settings(&old.state.settings, &new.state.settings));
+    rate_limits(&old.state.rate_limits, &new.state.rate_limits, &mut lines);
+    for plan in &new.state.plans {
+        let before = old.state.plan(plan.id);
+        if before.is_none() {
+            lines.push(applied(new, plan));
+        }
+        if epoch_of(plan) == Some(new.epoch()) && new.epoch() > old.epoch() {
+            let line = Line::info("new ring published");
+            lines.push(line.of_epoch(new.epoch()).of_plan(plan.id));
+        }
+        progressed(new, before, plan, &mut lines);
+        blocked(old, new, before, plan, &mut lines);
+    }
+    lines
+}
+
+/// The line of a node's first state: that its cluster was founded, if the node was there. One that
+/// came later was told that it is registered.
+pub(crate) fn founded(state: &ClusterState, here: NodeId) -> Option<Line> {
+    if state.history.len() > 1 || state.ring.topology().get(here).is_none() {
+        return None;
+    }
+    let nodes = state.ring.nodes();
+    let zones: std::collections::BTreeSet<_> = nodes.iter().map(|node| &node.zone).collect();
+    let partitions = state.ring.partition_bits().count();
+    let text = format!(
+        "cluster bootstrapped: nodes {}, zones {}, partitions {partitions}, replication factor {}",
+        nodes.len(),
+        zones.len(),
+        state.ring.replication_factor(),
+    );
+    Some(Line::info(text).of_epoch(state.epoch()))
+}
+
+/// How many moves of the plan under way are in which stage; none while nothing moves.
+pub(crate) fn progress(state: &ClusterState) -> Option<Line> {
+    let is_under_way = |plan: &&Plan| {
+        let retires = plan.moves.iter().any(|moved| moved.stage.step() == Some(Step::Retiring));
+        !plan.is_over() && (retires || !plan.is_serving())
+    };
+    let plan = state.plans.iter().rev().find(is_under_way)?;
+    let mut stages: BTreeMap<MoveStage, usize> = BTreeMap::new();
+    for moved in &plan.moves {
+        *stages.entry(stage(&moved.stage)).or_default() += 1;
+    }
+    let stages: Vec<String> =
+        stages.iter().map(|(stage, count)| format!("{count} {stage}")).collect();
+    Some(Line::info(format!("moves: {}", stages.join(", "))).of_plan(plan.id))
+}
+
+fn directory(old: &ClusterState, new: &ClusterState, lines: &mut Vec<Line>) {
+    for (id, record) in &new.nodes {
+        let now = &record.registration;
+        let text = match old.nodes.get(id) {
+            Some(before) if before.registration == *now => continue,
+            Some(_) => "node changed its registration",
+            None if new.predecessor(*id).is_some() => {
+                "new node registered to replace the down node of the same name"
+            }
+            None => "node registered",
+        };
+        let text = format!(
+            "{text}: zone {}, weight {}, clients at {}, peers at {}",
+            now.zone, now.weight, now.client_address, now.peer_address
+        );
+        lines.push(Line::info(text).of_node(now.name.as_str()));
+    }
+    for (id, departure) in &new.departed {
+        if old.departed.get(id) != Some(departure) {
+            let text = match departure.is_lost {
+                true if new
+                    .node_named(&departure.name)
+                    .is_some_and(|it| it.registration.id != *id) =>
+                {
+                    "the old node of this name was evicted: its identity and data will not be used again"
+                }
+                true => "node was evicted: its identity and data will not be used again",
+                false => "node has left the cluster",
+            };
+            lines.push(Line::info(text).of_node(departure.name.as_str()));
+        }
+    }
+}
+
+fn health(old: &ClusterState, new: &ClusterState, here: NodeId, lines: &mut Vec<Line>) {
+    for (id, record) in &new.nodes {
+        let Some(before) = old.nodes.get(id) else { continue };
+        if before.health == record.health {
+            continue;
+        }
+        let line = match record.health {
+            Health::Up => Line::info("node is back"),
+            Health::Suspect if before.health == Health::Down => {
+                Line::info("node is responding again")
+            }
+            Health::Suspect => Line::info("node is suspect: heartbeats are missing"),
+            // A node that starts reads here what the others had said of it.
+            Health::Down if *id == here => Line::info("node was down"),
+            Health::Down => Line::warn("node is down"),
+        };
+        lines.push(line.of_node(record.registration.name.as_str()));
+    }
+}
+
+fn draft(old: &View, new: &View, lines: &mut Vec<Line>) {
+    let (view, old, new) = (new, &old.state, &new.state);
+    for staged in new.draft.iter().filter(|staged| !old.draft.contains(staged)) {
+        lines.push(Line::info(format!("change staged: {}", change(view, staged))));
+    }
+    let was_applied = new.next_plan != old.next_plan;
+    if new.draft.is_empty() && !old.draft.is_empty() && !was_applied {
+        lines.push(Line::info("staged changes cleared"));
+    }
+}
+
+/// After how many seconds a node that is down is given up; 0 for never.
+fn seconds(settings: &ClusterSettings) -> u64 {
+    settings.repair_after().unwrap_or_default().as_secs()
+}
+
+fn settings(old: &ClusterSettings, new: &ClusterSettings) -> Option<Line> {
+    let pairs = [
+        ("transfer bytes per second", old.copy.bytes_per_second, new.copy.bytes_per_second),
+        ("moves per node", old.copy.moves_per_node.into(), new.copy.moves_per_node.into()),
+        ("grace period in seconds", old.grace_ms / 1000, new.grace_ms / 1000),
+        ("repair delay in seconds", seconds(old), seconds(new)),
+        ("membership voters", old.group0_voters().into(), new.group0_voters().into()),
+    ];
+    let changed = pairs.iter().filter(|(_, old, new)| old != new);
+    let changed: Vec<String> =
+        changed.map(|(name, old, new)| format!("{name} {old} -> {new}")).collect();
+    (!changed.is_empty()).then(|| Line::info(format!("settings changed: {}", changed.join(", "))))
+}
+
+fn rate_limits(old: &RateLimits, new: &RateLimits, lines: &mut Vec<Line>) {
+    let number = |number: Option<u64>| number.map_or("unlimited".to_owned(), |it| it.to_string());
+    for prefix in old.keys().chain(new.keys().filter(|prefix| !old.contains_key(*prefix))) {
+        let limit = new.get(prefix).copied().unwrap_or_default();
+        if old.get(prefix).copied().unwrap_or_default() != limit {
+            lines.push(Line::info(format!(
+                "rate limit for prefix `{}` changed: {} reads and {} writes per second",
+                prefix.escape_ascii(),
+                number(limit.reads),
+                number(limit.writes)
+            )));
+        }
+    }
+}
+
+fn applied(view: &View, plan: &Plan) -> Line {
+    let what = match plan.kind {
+        PlanKind::Rollback(of) => format!("roll back plan {of}"),
+        PlanKind::Changes | PlanKind::Repair => {
+            let changes: Vec<String> = plan.changes.iter().map(|it| change(view, it)).collect();
+            changes.join(", ")
+        }
+    };
+    Line::info(format!("plan applied: {what} (moves: {})", plan.moves.len())).of_plan(plan.id)
+}
+
+/// The epoch that a plan published, if it did.
+fn epoch_of(plan: &Plan) -> Option<Epoch> {
+    match plan.phase {
+        Phase::Published { epoch, .. } | Phase::Finished { epoch, .. } => Some(epoch),
+        Phase::Moving | Phase::Aborted { .. } => None,
+    }
+}
+
+/// What a plan has reached. A plan that was not there has reached nothing.
+fn progressed(view: &View, old: Option<&Plan>, new: &Plan, lines: &mut Vec<Line>) {
+    let mut say = |line: Line| lines.push(line.of_plan(new.id));
+    let was_paused = old.is_some_and(|plan| plan.paused);
+    if new.paused != was_paused {
+        say(Line::info(if new.paused { "plan paused" } else { "plan resumed" }));
+    }
+    let serves = |plan: &Plan| plan.is_serving() || matches!(plan.phase, Phase::Finished { .. });
+    if serves(new) && !old.is_some_and(serves) {
+        let stuck = new.moves.iter().filter(|moved| moved.stage.lacks_majority()).count();
+        say(match stuck {
+            0 => Line::info("new owners are serving: all moves have switched over"),
+            _ => Line::warn(format!(
+                "new owners are serving, but {stuck} moves are waiting for partitions without a majority"
+            )),
+        });
+    }
+    let retires = |plan: &Plan| {
+        let has_begun = |moved: &Move| {
+            let has_old_copy = moved.lose.is_some() && !moved.lose_is_dead;
+            has_old_copy
+                && (moved.stage == Stage::Done || moved.stage.step() == Some(Step::Retiring))
+        };
+        epoch_of(plan).is_some() && plan.moves.iter().any(has_begun)
+    };
+    if retires(new) && !old.is_some_and(retires) {
+        say(Line::info(match new.lost().next() {
+            None => "grace period ended: deleting old replicas",
+            Some(_) => "deleting old replicas",
+        }));
+    }
+    let ended = |plan: &Plan| match plan.phase {
+        Phase::Finished { .. } | Phase::Aborted { .. } => true,
+        Phase::Moving | Phase::Published { .. } => false,
+    };
+    if ended(new) && !old.is_some_and(ended) {
+        say(match &new.phase {
+            Phase::Aborted { reason, .. } => {
+                let text = format!("plan aborted: {}", with_names(reason, view));
+                match reason {
+                    AbortReason::Mismatch { .. } => Line::warn(text),
+                    AbortReason::Cancelled
+                    | AbortReason::PlanAborted
+                    | AbortReason::Superseded(_)
+                    | AbortReason::Returned(_) => Line::info(text),
+                }
+            }
+            Phase::Finished { .. } | Phase::Moving | Phase::Published { .. } => {
+                Line::info("plan finished")
+            }
+        });
+    }
+}
+
+/// What holds moves up, and what no longer does: a line for each cause, however many moves it has.
+fn blocked(old: &View, new: &View, before: Option<&Plan>, plan: &Plan, lines: &mut Vec<Line>) {
+    let known = before.map(|plan| blocks(old, plan)).unwrap_or_default();
+    let now = blocks(new, plan);
+    for (cause, block) in &now {
+        if !known.contains_key(cause) {
+            let Block { count, reason, advice } = block;
+            let text = format!("moves blocked ({count} in this plan): {reason}{advice}");
+            lines.push(Line::warn(text).of_plan(plan.id));
+        }
+    }
+    for (cause, block) in &known {
+        if !now.contains_key(cause) {
+            let text = format!("moves no longer blocked; the cause was: {}", block.reason);
+            lines.push(Line::info(text).of_plan(plan.id));
+        }
+    }
+}
+
+/// One cause that holds moves up.
+#[derive(Default)]
+struct Block {
+    count: usize,
+    reason: String,
+    /// A command in brackets, if one helps.
+    advice: String,
+}
+
+/// The causes that hold moves of a plan up, in the words of their first move.
+fn blocks(view: &View, plan: &Plan) -> BTreeMap<(Option<NodeId>, &'static str), Block> {
+    let mut causes: BTreeMap<_, Block> = BTreeMap::new();
+    for moved in &plan.moves {
+        let Stage::Blocked { at: _, reason } = &moved.stage else { continue };
+        let block = causes.entry(cause(reason)).or_default();
+        block.count += 1;
+        if block.count == 1 {
+            let rate = view.state.settings.copy_rate(&plan.changes);
+            let explained = why(plan, moved, rate, |node| name_of(view, node));
+            block.reason = explained.reason;
+            let command = explained.command.map(|command| format!(" ({command})"));
+            block.advice = command.unwrap_or_default();
+        }
+    }
+    causes
+}
+
+/// What is one cause: its numbers and words may change while it lasts.
+fn cause(reason: &Obstacle) -> (Option<NodeId>, &'static str) {
+    let (node, cause) = match reason {
+        Obstacle::NoMajority => return (None, "no majority"),
+        Obstacle::TargetDown(node) => (node, "target down"),
+        Obstacle::VoterDown(node) => (node, "voter down"),
+        Obstacle::OldOwnerDown(node) => (node, "old owner down"),
+        Obstacle::TargetDiskFull(node) => (node, "disk full"),
+        Obstacle::CopyTooSlow(node, _) => (node, "transfer too slow"),
+        Obstacle::CopyFails(node, _) => (node, "transfer failing"),
+        Obstacle::Mismatch { node, range: _ } => (node, "mismatch"),
+    };
+    (Some(*node), cause)
+}
+
+#[cfg(test)]
+mod tests;

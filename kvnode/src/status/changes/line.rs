@@ -1,0 +1,107 @@
+//! One line of the log about the cluster's life.
+
+use std::fmt;
+
+use kvcore::GroupId;
+use migration::PlanId;
+use placement::Epoch;
+use tracing::field::display;
+
+/// Where these lines come from, for `log_level`.
+const TARGET: &str = "kvnode::cluster";
+
+/// How much a line matters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Severity {
+    /// Something happened, as it should.
+    Info,
+    /// Somebody may have to act.
+    Warn,
+    /// Somebody has to act.
+    Error,
+}
+
+/// What happened, and to whom.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Line {
+    pub severity: Severity,
+    pub text: String,
+    pub node: Option<String>,
+    pub partition: Option<String>,
+    pub epoch: Option<Epoch>,
+    pub plan: Option<PlanId>,
+}
+
+impl Line {
+    pub fn info(text: impl Into<String>) -> Self {
+        let severity = Severity::Info;
+        Self { severity, text: text.into(), node: None, partition: None, epoch: None, plan: None }
+    }
+
+    pub fn warn(text: impl Into<String>) -> Self {
+        Self { severity: Severity::Warn, ..Self::info(text) }
+    }
+
+    pub fn error(text: impl Into<String>) -> Self {
+        Self { severity: Severity::Error, ..Self::info(text) }
+    }
+
+    pub fn of_node(self, name: impl Into<String>) -> Self {
+        Self { node: Some(name.into()), ..self }
+    }
+
+    pub fn of_group(self, group: GroupId) -> Self {
+        Self { partition: Some(group.label()), ..self }
+    }
+
+    pub fn of_epoch(self, epoch: Epoch) -> Self {
+        Self { epoch: Some(epoch), ..self }
+    }
+
+    pub fn of_plan(self, plan: PlanId) -> Self {
+        Self { plan: Some(plan), ..self }
+    }
+
+    /// Writes the line to the log.
+    pub fn write(&self) {
+        let Self { severity, text, node, partition, epoch, plan } = self;
+        let (node, partition) = (node.as_ref().map(display), partition.as_ref().map(display));
+        let (epoch, plan) = (epoch.map(Epoch::get), plan.map(PlanId::get));
+        match severity {
+            Severity::Info => {
+                tracing::info!(target: TARGET, node, partition, epoch, plan, "{text}");
+            }
+            Severity::Warn => {
+                tracing::warn!(target: TARGET, node, partition, epoch, plan, "{text}");
+            }
+            Severity::Error => {
+                tracing::error!(target: TARGET, node, partition, epoch, plan, "{text}");
+            }
+        }
+    }
+}
+
+/// As it stands in the log.
+impl fmt::Display for Line {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { severity, text, node, partition, epoch, plan } = self;
+        let severity = match severity {
+            Severity::Info => "INFO",
+            Severity::Warn => "WARN",
+            Severity::Error => "ERROR",
+        };
+        write!(formatter, "{severity} {text}")?;
+        let fields = [
+            ("node", node.clone()),
+            ("partition", partition.clone()),
+            ("epoch", epoch.map(|epoch| epoch.to_string())),
+            ("plan", plan.map(|plan| plan.to_string())),
+        ];
+        for (name, value) in fields {
+            if let Some(value) = value {
+                write!(formatter, " {name}={value}")?;
+            }
+        }
+        Ok(())
+    }
+}

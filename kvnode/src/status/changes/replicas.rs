@@ -1,0 +1,230 @@
+//! What changed at the replicas of this node, as lines of the log: many of a kind in one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvcore::group::{GroupSummary, Role};
+use kvcore::{Generation, GroupId, LogIndex};
+use placement::NodeId;
+
+use super::line::Line;
+
+/// Changes are told when none has followed for one look, or after this long.
+const BURST_MAX: Duration = Duration::from_secs(5);
+/// Groups may be without a leader for this long before it is told: an election takes a second or two.
+const LEADERLESS_MAX: Duration = Duration::from_secs(5);
+
+/// Sums up what changes from look to look.
+#[derive(Debug)]
+pub(crate) struct Replicas {
+    told: Arc<Vec<GroupSummary>>,
+    last: Arc<Vec<GroupSummary>>,
+    changing_since: Option<Instant>,
+    leaderless_since: Option<Instant>,
+    is_leaderless_told: bool,
+}
+
+impl Replicas {
+    /// Nothing is to be told of the replicas as they are now.
+    pub fn new(now: Vec<GroupSummary>) -> Self {
+        let now = Arc::new(now);
+        Self {
+            told: Arc::clone(&now),
+            last: now,
+            changing_since: None,
+            leaderless_since: None,
+            is_leaderless_told: false,
+        }
+    }
+
+    /// Takes a look at the replicas, and returns what is to be told now.
+    pub fn look(
+        &mut self,
+        now: Arc<Vec<GroupSummary>>,
+        at: Instant,
+        name: impl Fn(NodeId) -> String,
+    ) -> Vec<Line> {
+        let is_quiet = is_same(&self.last, &now);
+        self.last = now;
+        let mut lines: Vec<Line> = self.leaderless(at).into_iter().collect();
+        if is_same(&self.told, &self.last) {
+            self.changing_since = None;
+            // During an election the leaders before it are kept: from them leaderships are won.
+            if self.last.iter().all(|it| it.leader.is_some()) {
+                self.told = Arc::clone(&self.last);
+            }
+            return lines;
+        }
+        let since = *self.changing_since.get_or_insert(at);
+        if is_quiet || at.duration_since(since) >= BURST_MAX {
+            lines.extend(self.tell(name));
+        }
+        lines
+    }
+
+    /// What has changed and was not told yet.
+    pub fn tell(&mut self, name: impl Fn(NodeId) -> String) -> Vec<Line> {
+        self.changing_since = None;
+        let told = std::mem::replace(&mut self.told, Arc::clone(&self.last));
+        changes(&told, &self.last, name)
+    }
+
+    fn leaderless(&mut self, at: Instant) -> Option<Line> {
+        let votes = |it: &&GroupSummary| it.configuration.is_voter(it.replica);
+        let without = self.last.iter().filter(votes).filter(|it| it.leader.is_none());
+        let groups: Vec<GroupId> = without.map(|it| it.group).collect();
+        if groups.is_empty() {
+            self.leaderless_since = None;
+            let was_told = std::mem::take(&mut self.is_leaderless_told);
+            return was_told.then(|| Line::info("all partitions on this node have a leader again"));
+        }
+        let since = *self.leaderless_since.get_or_insert(at);
+        if self.is_leaderless_told || at.duration_since(since) < LEADERLESS_MAX {
+            return None;
+        }
+        self.is_leaderless_told = true;
+        let text = "no leader: a majority of the replicas is required";
+        Some(match groups.as_slice() {
+            [group] => Line::warn(text).of_group(*group),
+            _ => Line::warn(format!(
+                "{} partitions with a voter on this node have {text}",
+                groups.iter().filter_map(|group| group.partition()).count()
+            )),
+        })
+    }
+}
+
+/// Whether nothing changed that leaves a line.
+fn is_same(old: &[GroupSummary], new: &[GroupSummary]) -> bool {
+    let is_same = |(old, new): (&GroupSummary, &GroupSummary)| {
+        old.group == new.group
+            && old.replica == new.replica
+            && leads(old) == leads(new)
+            && (!leads(new) || old.term == new.term)
+            && old.generation == new.generation
+            && old.configuration.voters == new.configuration.voters
+    };
+    old.len() == new.len() && old.iter().zip(new).all(is_same)
+}
+
+/// Whether the data came from another node: a founder's is the first installation, and a replica that
+/// waits for its copy has applied nothing.
+fn has_copy(summary: &GroupSummary) -> bool {
+    summary.generation > Generation(1) && summary.applied > LogIndex(0)
+}
+
+fn leads(summary: &GroupSummary) -> bool {
+    summary.role == Role::Leader
+}
+
+/// Groups to which the same happened, and the other nodes that had to do with it.
+#[derive(Debug, Default)]
+struct Tally {
+    groups: Vec<GroupId>,
+    nodes: BTreeSet<NodeId>,
+}
+
+impl Tally {
+    fn add(&mut self, group: GroupId, other: Option<NodeId>) {
+        self.groups.push(group);
+        self.nodes.extend(other);
+    }
+
+    /// A line, if anything was added: `what` says it of one, or of this many.
+    fn line(
+        &self,
+        what: impl Fn(usize) -> String,
+        preposition: &str,
+        name: &impl Fn(NodeId) -> String,
+    ) -> Option<Line> {
+        let mut text = what(self.groups.len());
+        if !self.nodes.is_empty() {
+            let names: BTreeSet<String> = self.nodes.iter().map(|node| name(*node)).collect();
+            let names: Vec<String> = names.into_iter().collect();
+            text.push_str(&format!(" {preposition} {}", names.join(", ")));
+        }
+        match self.groups.as_slice() {
+            [] => None,
+            [group] => Some(Line::info(text).of_group(*group)),
+            _ => Some(Line::info(text)),
+        }
+    }
+}
+
+/// The lines of all that changed, group 0 apart from the partitions.
+fn changes(
+    old: &[GroupSummary],
+    new: &[GroupSummary],
+    name: impl Fn(NodeId) -> String,
+) -> Vec<Line> {
+    let of = |summaries: &[GroupSummary], is_cluster: bool| {
+        let wanted = |it: &&GroupSummary| (it.group == GroupId::CLUSTER) == is_cluster;
+        summaries.iter().filter(wanted).map(|it| (it.group, it.clone())).collect()
+    };
+    let mut lines = Vec::new();
+    for is_cluster in [true, false] {
+        lines.extend(changes_of(&of(old, is_cluster), &of(new, is_cluster), &name));
+    }
+    lines
+}
+
+type ByGroup = BTreeMap<GroupId, GroupSummary>;
+
+fn changes_of(old: &ByGroup, new: &ByGroup, name: &impl Fn(NodeId) -> String) -> Vec<Line> {
+    let [mut won, mut lost, mut copied, mut changed] = [(); 4].map(|()| Tally::default());
+    for (group, now) in new {
+        let before = old.get(group);
+        let led = before.is_some_and(leads);
+        let leader_before = before.and_then(|it| it.leader);
+        match (led, leads(now)) {
+            (false, true) => won.add(*group, leader_before.filter(|it| Some(*it) != now.leader)),
+            (true, false) => lost.add(*group, now.leader),
+            (true, true) if before.is_some_and(|it| it.term != now.term) => won.add(*group, None),
+            (true, true) | (false, false) => {}
+        }
+        if has_copy(now) && before.is_none_or(|it| it.generation != now.generation) {
+            copied.add(*group, None);
+        }
+        let Some(before) = before.filter(|it| it.replica == now.replica) else { continue };
+        let is_new = before.configuration.voters != now.configuration.voters;
+        if is_new && leads(now) && !now.configuration.is_joint() {
+            let voters = now.configuration.voters.iter();
+            let nodes = voters.filter_map(|voter| now.configuration.node_of(*voter));
+            changed.groups.push(*group);
+            changed.nodes.extend(nodes);
+        }
+    }
+    for (group, before) in old {
+        if leads(before) && !new.contains_key(group) {
+            lost.add(*group, None);
+        }
+    }
+    if changed.groups.len() > 1 {
+        changed.nodes.clear();
+    }
+    let leaderships = |verb: &'static str| {
+        move |count| match count {
+            1 => format!("{verb} the leadership"),
+            _ => format!("{verb} {count} leaderships"),
+        }
+    };
+    let copies = |count| match count {
+        1 => "installed 1 snapshot".to_owned(),
+        _ => format!("installed {count} snapshots"),
+    };
+    let configurations = |count| match count {
+        1 => "configuration changed:".to_owned(),
+        _ => format!("configuration changed in {count} partitions"),
+    };
+    let lines = [
+        won.line(leaderships("won"), "from", name),
+        lost.line(leaderships("lost"), "to", name),
+        changed.line(configurations, "voters", name),
+        copied.line(copies, "from", name),
+    ];
+    lines.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests;

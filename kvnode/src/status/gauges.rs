@@ -1,0 +1,192 @@
+//! The cluster in numbers that an operator can be paged on, as this node sees it: nobody else is asked, so
+//! a scrape costs little, and a node that is cut off says so.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kvapi::plans::MoveStage;
+use kvcore::cluster::Health;
+use kvcore::decisions::survey::Survey;
+use kvcore::report::{ALARM_CODES, NodeReport, Part, ReplicaReport, Reports};
+use migration::Plan;
+use placement::NodeId;
+
+use super::plans::{copied_bytes, stage};
+use crate::observability::hot_keys::HottestKeys;
+use crate::observability::metrics::gauge;
+use crate::view::View;
+
+/// The cluster state is confirmed every two seconds. One that is older than this shows that its group
+/// cannot be reached from here, also where hanging nodes still take connections.
+const CONFIRMED_WITHIN: Duration = Duration::from_secs(10);
+
+/// The gauges in Prometheus' text format; `own` holds this node's report alone.
+pub fn render(view: &View, here: NodeId, own: &Reports, view_age: Duration) -> String {
+    let mut text = String::new();
+    availability(&mut text, view, here, own, view_age < CONFIRMED_WITHIN);
+    let one = |value: f64| [(String::new(), value)];
+    let name = "ringkv_view_age_seconds";
+    let help = "Time since this node's cluster state was last confirmed as current.";
+    gauge(&mut text, name, help, &one(view_age.as_secs_f64()));
+
+    let alarms = own.get(&here).map_or(&[][..], |report| &report.alarms);
+    let count = |code: &str| alarms.iter().filter(|alarm| alarm.code == code).count() as f64;
+    let series = ALARM_CODES.map(|code| (format!("code=\"{code}\""), count(code)));
+    gauge(&mut text, "ringkv_alarms_active", "Active alarms on this node, by code.", &series);
+    plans(&mut text, view);
+    text
+}
+
+/// How much the hottest keys of a node are used. Which they are is not for labels: they may be private, and many.
+pub fn hottest_keys(keys: &HottestKeys) -> String {
+    let per_second = 1000.0 / keys.span_ms.max(1) as f64;
+    let kinds = [("reads", &keys.reads), ("writes", &keys.writes), ("bytes", &keys.bytes)];
+    let series = kinds.map(|(kind, ranking)| {
+        let weight = ranking.keys.first().map_or(0, |(_, weight)| *weight);
+        (format!("kind=\"{kind}\""), weight as f64 * per_second)
+    });
+    let [reads, writes, bytes] = series;
+    let mut text = String::new();
+    let name = "ringkv_hottest_key_requests_per_second";
+    let help = "Requests per second for the most read and the most written key on this node.";
+    gauge(&mut text, name, help, &[reads, writes]);
+    let name = "ringkv_hottest_key_bytes_per_second";
+    let help =
+        "Highest read or write throughput of a single key on this node, in bytes per second.";
+    gauge(&mut text, name, help, &[(String::new(), bytes.1)]);
+    text
+}
+
+/// How much this node has to carry, to be compared with others.
+pub fn load(report: &NodeReport) -> String {
+    let mut text = String::new();
+    type Figure = fn(&ReplicaReport) -> u64;
+    let figures: [(&str, &str, Figure); 3] = [
+        ("ringkv_replicas", "Partition replicas on this node, by role.", |_| 1),
+        ("ringkv_keys", "Estimated number of keys in this node's replicas, by role.", |it| it.keys),
+        (
+            "ringkv_data_bytes",
+            "Estimated uncompressed size of keys and values in this node's replicas, by role.",
+            |it| it.bytes,
+        ),
+    ];
+    let roles = [
+        (Part::Leader, "leader"),
+        (Part::Follower, "follower"),
+        (Part::Learner, "learner"),
+        (Part::Candidate, "candidate"),
+    ];
+    for (name, help, figure) in figures {
+        let series = roles.map(|(part, role)| {
+            let replicas = report.replicas.iter().filter(|it| it.raft.part == part);
+            (format!("role=\"{role}\""), replicas.map(figure).sum::<u64>() as f64)
+        });
+        gauge(&mut text, name, help, &series);
+    }
+    for (name, help, value) in [
+        ("ringkv_log_bytes", "Size of the Raft logs in bytes.", report.log_bytes),
+        (
+            "ringkv_disk_available_bytes",
+            "Free bytes on the file system of the data directory.",
+            report.disk_available,
+        ),
+        (
+            "ringkv_disk_size_bytes",
+            "Size of the file system of the data directory in bytes.",
+            report.disk_total,
+        ),
+        ("ringkv_disk_reserve_bytes", "Configured disk reserve in bytes.", report.disk_reserve),
+    ] {
+        gauge(&mut text, name, help, &[(String::new(), value as f64)]);
+    }
+    text
+}
+
+fn availability(text: &mut String, view: &View, here: NodeId, own: &Reports, is_confirmed: bool) {
+    let is_cut_off =
+        |node| own.get(&here).is_some_and(|report| report.unreachable.contains_key(&node));
+    let is_live = |node| {
+        let is_up = view.node(node).is_some_and(|record| record.health != Health::Down);
+        node == here || (is_up && !is_cut_off(node))
+    };
+    let survey = Survey { state: &view.state, reports: own, is_live };
+    let (partitions, cluster_group) = (survey.partitions(), survey.cluster_group());
+    let gauges = [
+        ("ringkv_partitions", "Number of partitions in the cluster.", partitions.groups),
+        (
+            "ringkv_partitions_without_leader",
+            "Partitions that are unavailable because they have no leader or no majority.",
+            partitions.without_leader,
+        ),
+        (
+            "ringkv_partitions_under_replicated",
+            "Partitions with fewer live replicas than the replication factor.",
+            partitions.under_replicated,
+        ),
+        (
+            "ringkv_membership_available",
+            "1 if this node can reach the leader of the membership service, otherwise 0.",
+            if is_confirmed { cluster_group.with_leader() } else { 0 },
+        ),
+    ];
+    for (name, help, value) in gauges {
+        gauge(text, name, help, &[(String::new(), f64::from(value))]);
+    }
+    let most = |stopped: Option<&u32>| f64::from(stopped.copied().unwrap_or(0));
+    let at_risk = [
+        ("of=\"node\"".to_owned(), most(partitions.stopped_by_node.values().max())),
+        ("of=\"zone\"".to_owned(), most(partitions.stopped_by_zone.values().max())),
+    ];
+    let help =
+        "Maximum number of partitions that one more node or zone failure would make unavailable.";
+    gauge(text, "ringkv_partitions_at_risk", help, &at_risk);
+    if let Some(record) = view.node(here) {
+        let node = &record.registration;
+        let labels = format!("node=\"{}\",zone=\"{}\"", node.name, node.zone);
+        gauge(text, "ringkv_node_info", "Name and zone of this node.", &[(labels, 1.0)]);
+    }
+    // Nobody misses a node that was given up. One that lost its disk and its replacement share a name: until that has
+    // taken over, the node is down.
+    let mut up: BTreeMap<String, f64> = BTreeMap::new();
+    let mut maintained = Vec::new();
+    for (id, record) in view.state.nodes.iter().filter(|(id, _)| !view.state.is_barred(**id)) {
+        let node = &record.registration;
+        let labels = format!("node=\"{}\",zone=\"{}\"", node.name, node.zone);
+        let is_up = f64::from(u8::from((survey.is_live)(*id)));
+        if view.state.maintenance.contains(id) {
+            maintained.push((labels.clone(), 1.0));
+        }
+        up.entry(labels).and_modify(|known| *known = known.min(is_up)).or_insert(is_up);
+    }
+    let help = "1 if this node considers the node up, 0 if down.";
+    gauge(text, "ringkv_node_up", help, &up.into_iter().collect::<Vec<_>>());
+    let help = "1 for each node in maintenance mode.";
+    gauge(text, "ringkv_node_maintenance", help, &maintained);
+}
+
+/// Plans that have not ended; without one, every number is 0.
+fn plans(text: &mut String, view: &View) {
+    let open: Vec<&Plan> = view.state.plans.iter().filter(|plan| !plan.is_over()).collect();
+    let mut stages: BTreeMap<MoveStage, u32> = BTreeMap::new();
+    for moved in open.iter().flat_map(|plan| &plan.moves) {
+        *stages.entry(stage(&moved.stage)).or_default() += 1;
+    }
+    let series = MoveStage::ALL.map(|stage| {
+        let count = stages.get(&stage).copied().unwrap_or(0);
+        (format!("stage=\"{}\"", stage.name()), f64::from(count))
+    });
+    let help = "Moves in running plans, by stage.";
+    gauge(text, "ringkv_plan_moves", help, &series);
+
+    let bytes = open.iter().map(|plan| copied_bytes(view, plan));
+    let (done, total) = bytes.fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
+    let paused = open.iter().filter(|plan| plan.paused).count();
+    let gauges = [
+        ("ringkv_plan_copied_bytes", "Bytes transferred by running plans.", done),
+        ("ringkv_plan_bytes", "Estimated total bytes to transfer for running plans.", total),
+        ("ringkv_plans_paused", "Number of paused plans.", paused as u64),
+    ];
+    for (name, help, value) in gauges {
+        gauge(text, name, help, &[(String::new(), value as f64)]);
+    }
+}

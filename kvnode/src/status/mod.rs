@@ -1,0 +1,345 @@
+//! The state of the cluster as operators and clients see it: the API's documents, hints and status pages.
+//!
+//! Wire types and the core's types are distinct; they meet here and nowhere else.
+
+pub(crate) mod changes;
+pub(crate) mod draft;
+pub mod gauges;
+pub(crate) mod node_report;
+pub mod nodes;
+pub mod page;
+pub mod partitions;
+pub mod plans;
+pub mod preview;
+mod verdict;
+pub mod words;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kvapi::admin::{
+    ClusterStatus, GroupZeroStatus, InitAnswer, NodeStage, NodeStatus, RedundancyStatus,
+    RingHistory, RingHistoryEntry,
+};
+use kvapi::upkeep::UpgradeStatus;
+use kvapi::{Directory, DirectoryNode, Health, LeaderHint, LocateAnswer, OwnerHint, RingDocument};
+use kvcore::cluster::{ClusterState, NodeRecord, node_state};
+use kvcore::decisions::bootstrap::Founded;
+use kvcore::decisions::survey::Survey;
+use kvcore::report::{NodeReport, Part, Reports};
+use migration::Phase;
+use placement::{
+    Epoch, NodeId, NodeName, NodeState, OwnerRole, PartitionBits, Redundancy, RingSnapshot,
+};
+
+use self::nodes::Reporting;
+use self::words::count;
+use crate::router::Located;
+use crate::view::View;
+
+/// A node as the leader of something; none if the directory does not have it.
+#[must_use]
+pub fn leader(view: &View, node: NodeId) -> Option<LeaderHint> {
+    let registration = &view.node(node)?.registration;
+    Some(LeaderHint {
+        node,
+        name: registration.name.clone(),
+        client_address: registration.client_address.clone(),
+    })
+}
+
+/// Owners of a partition, the primary first. One that the directory does not have is left out.
+#[must_use]
+pub fn owners(view: &View, owners: impl IntoIterator<Item = NodeId>) -> Vec<OwnerHint> {
+    let hint = |(rank, node)| {
+        let registration = &view.node(node)?.registration;
+        Some(OwnerHint {
+            node,
+            name: registration.name.clone(),
+            zone: registration.zone.clone(),
+            role: OwnerRole::of_rank(rank),
+            client_address: registration.client_address.clone(),
+        })
+    };
+    owners.into_iter().enumerate().filter_map(hint).collect()
+}
+
+/// The answer of `GET /v1/locate/{key}`.
+#[must_use]
+pub fn located(view: &View, located: &Located) -> LocateAnswer {
+    let placement = &located.placement;
+    LocateAnswer {
+        key_hash: placement.key_hash,
+        partition: placement.partition,
+        epoch: placement.epoch,
+        owners: owners(view, placement.owners.iter().map(|owner| owner.node)),
+        leader: located.leader.and_then(|node| leader(view, node)),
+    }
+}
+
+/// The answer of `GET /v1/ring`.
+#[must_use]
+pub fn ring_document(state: &ClusterState, ring: &RingSnapshot) -> RingDocument {
+    let mut nodes: Vec<_> = state.nodes.values().map(directory_node).collect();
+    nodes.sort_by(|one, other| one.name.cmp(&other.name));
+    let directory = Directory { revision: state.directory_revision, nodes };
+    RingDocument { snapshot: ring.clone(), directory }
+}
+
+fn directory_node(record: &NodeRecord) -> DirectoryNode {
+    let registration = &record.registration;
+    DirectoryNode {
+        id: registration.id,
+        name: registration.name.clone(),
+        zone: registration.zone.clone(),
+        weight: registration.weight.get(),
+        client_address: registration.client_address.clone(),
+        peer_address: registration.peer_address.clone(),
+        health: health(record.health),
+    }
+}
+
+fn health(health: kvcore::cluster::Health) -> Health {
+    match health {
+        kvcore::cluster::Health::Up => Health::Up,
+        kvcore::cluster::Health::Suspect => Health::Suspect,
+        kvcore::cluster::Health::Down => Health::Down,
+    }
+}
+
+/// The ring of an epoch, if it is in force or a plan keeps it for a way back.
+#[must_use]
+pub fn kept_ring(state: &ClusterState, epoch: Epoch) -> Option<&RingSnapshot> {
+    let bases = state.plans.iter().filter_map(|plan| plan.base.as_ref());
+    bases.chain([&state.ring]).find(|ring| ring.epoch() == epoch)
+}
+
+/// The answer of `GET /v1/admin/ring`.
+#[must_use]
+pub fn ring_history(view: &View) -> RingHistory {
+    let state = &view.state;
+    let published_by = |epoch: Epoch| {
+        state.plans.iter().find(|plan| match plan.phase {
+            Phase::Published { epoch: its, .. } | Phase::Finished { epoch: its, .. } => {
+                its == epoch
+            }
+            Phase::Moving | Phase::Aborted { .. } => false,
+        })
+    };
+    let entries = state.history.iter().map(|record| {
+        let plan = published_by(record.epoch);
+        let kind = match plan {
+            Some(plan) => plans::kind(plan),
+            None if record.epoch == Epoch::ZERO.next() => "founding".to_owned(),
+            None => "unknown".to_owned(),
+        };
+        let changes = plan.map_or(&[][..], |plan| &plan.changes);
+        RingHistoryEntry {
+            epoch: record.epoch,
+            checksum: record.checksum.to_string(),
+            activated_at: record.activated_at_ms,
+            plan: plan.map(|plan| plan.id.get()),
+            kind,
+            changes: changes.iter().map(|it| plans::change(view, it)).collect(),
+            kept: kept_ring(state, record.epoch).is_some(),
+        }
+    });
+    RingHistory { entries: entries.collect() }
+}
+
+/// The answer of `POST /v1/admin/init`.
+#[must_use]
+pub fn founded(founded: &Founded) -> InitAnswer {
+    InitAnswer {
+        cluster_id: founded.cluster.to_string(),
+        epoch: founded.epoch,
+        nodes: founded.founders.iter().map(|founder| founder.name.clone()).collect(),
+        redundancy: redundancy_status(founded.partition_bits, &founded.redundancy),
+    }
+}
+
+/// The answer of `GET /v1/admin/status`. Whoever has no report did not answer in time.
+#[must_use]
+pub fn status(
+    view: &View,
+    view_age: Duration,
+    reports: &Reports,
+    with_replicas: bool,
+) -> ClusterStatus {
+    let state = &view.state;
+    let nodes = nodes(view, reports, with_replicas);
+    let survey =
+        Survey { state: &view.state, reports, is_live: |node| reports.contains_key(&node) };
+    let (partitions, cluster_group) = (survey.partitions(), survey.cluster_group());
+    let mut availability = verdict::availability(view, &nodes, &partitions, &cluster_group);
+    if partitions.without_leader > partitions.electing {
+        let stuck = survey.without_majority().into_iter();
+        availability.without_majority = stuck.filter_map(|(group, _)| group.partition()).collect();
+    }
+    let plan = state.plans.iter().rev().find(|plan| !plan.is_over());
+    let read_only_until_ms = read_only_until(reports);
+    let end_read_only =
+        || Some("the cluster is read-only: `kvctl read-only off` enables writes".to_owned());
+    ClusterStatus {
+        cluster_id: state.cluster.to_string(),
+        epoch: view.epoch(),
+        revision: state.revision.get(),
+        view_age_ms: millis(view_age),
+        partitions: state.ring.partition_bits().count(),
+        replication_factor: state.ring.replication_factor().get(),
+        group0: group0(view, reports),
+        staged: state.draft.iter().map(|it| plans::change(view, it)).collect(),
+        plan: plan.map(|plan| plans::summary(view, plan)),
+        redundancy: redundancy_status(state.ring.partition_bits(), &view.ring.redundancy()),
+        feature_level: state.level.get(),
+        upgrade: None,
+        read_only_until_ms,
+        maintenance: in_maintenance(view),
+        alarms: nodes::cluster_alarms(view, &nodes, reports),
+        hint: verdict::next_step(view, &nodes, &availability)
+            .or_else(|| read_only_until_ms.and_then(|_| end_read_only())),
+        availability,
+        nodes,
+    }
+}
+
+/// Until when clients cannot write to some partition, by what its leader says.
+fn read_only_until(reports: &Reports) -> Option<u64> {
+    let until = |report: &NodeReport| {
+        let leading = report.replicas.iter().filter(|replica| replica.raft.part == Part::Leader);
+        let until_ms = leading.map(|replica| replica.raft.read_only_until_ms).max();
+        until_ms.filter(|until_ms| *until_ms > report.unix_ms)
+    };
+    reports.values().filter_map(until).max()
+}
+
+/// Earlier versions keep a node on this list that has left.
+fn in_maintenance(view: &View) -> Vec<NodeName> {
+    let names = view.state.maintenance.iter().filter_map(|node| view.name_of(*node).cloned());
+    let mut names: Vec<_> = names.collect();
+    names.sort();
+    names
+}
+
+/// Adds that the cluster can do more than it does: whoever answers supports a newer feature level.
+pub fn add_upgrade(status: &mut ClusterStatus, view: &View, not_upgraded: &[NodeId]) {
+    let names = not_upgraded.iter().filter_map(|node| view.name_of(*node).cloned());
+    let mut waiting_for: Vec<NodeName> = names.collect();
+    waiting_for.sort();
+    let next = match waiting_for.as_slice() {
+        [] => "all nodes are upgraded: `kvctl upgrade finish`".to_owned(),
+        names => format!("upgrade {}, then `kvctl upgrade finish`", words::all_of(names)),
+    };
+    status.hint.get_or_insert(next);
+    status.upgrade = Some(UpgradeStatus { waiting_for });
+}
+
+/// The group that replicates the cluster state, by what its replicas say.
+fn group0(view: &View, reports: &Reports) -> GroupZeroStatus {
+    let replicas =
+        reports.iter().filter_map(|(node, report)| Some((node, report.cluster_group.as_ref()?)));
+    let leaders = replicas.clone().filter(|(_, raft)| raft.part == Part::Leader);
+    let leader = leaders.max_by_key(|(_, raft)| raft.term).map(|(node, _)| *node);
+    let voters = view.state.group0.iter().filter_map(|member| view.name_of(member.node));
+    let mut voters: Vec<_> = voters.cloned().collect();
+    voters.sort();
+    GroupZeroStatus {
+        leader: leader.and_then(|node| view.name_of(node)).cloned(),
+        term: replicas.map(|(_, raft)| raft.term).max().unwrap_or(0),
+        voters,
+    }
+}
+
+/// All nodes of the directory, by zone and name.
+fn nodes(view: &View, reports: &Reports, with_replicas: bool) -> Vec<NodeStatus> {
+    let loads = loads(view);
+    let status = |record: &NodeRecord| {
+        let id = record.registration.id;
+        let mut node = node_status(record, node_state(&view.state, id), loads.get(&id));
+        if view.state.predecessor(id).is_some() {
+            node.stage = NodeStage::Replacement;
+        }
+        let reporting = |report| Reporting {
+            registration: &record.registration,
+            cluster: Some(view.state.cluster),
+            stage: node.stage,
+            report,
+        };
+        let info = reports.get(&id).map(reporting);
+        node.info = info.map(|it| nodes::info(&it, Some(view), with_replicas));
+        node
+    };
+    let mut nodes: Vec<_> = view.state.nodes.values().map(status).collect();
+    nodes.sort_by(|one, other| (&one.zone, &one.name).cmp(&(&other.zone, &other.name)));
+    nodes
+}
+
+/// Whole milliseconds of a time.
+#[must_use]
+pub fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// What the ring gives to a node.
+#[derive(Clone, Copy, Debug, Default)]
+struct Load {
+    primaries: u32,
+    copies: u32,
+}
+
+fn loads(view: &View) -> BTreeMap<NodeId, Load> {
+    let mut loads: BTreeMap<NodeId, Load> = BTreeMap::new();
+    for partition in view.ring.partition_bits().partitions() {
+        for (rank, node) in view.owners(partition).enumerate() {
+            let load = loads.entry(node).or_default();
+            load.copies += 1;
+            load.primaries += u32::from(rank == 0);
+        }
+    }
+    loads
+}
+
+fn node_status(record: &NodeRecord, state: NodeState, load: Option<&Load>) -> NodeStatus {
+    let node = directory_node(record);
+    let load = load.copied();
+    let Load { primaries, copies } = load.unwrap_or_default();
+    NodeStatus {
+        id: node.id,
+        name: node.name,
+        zone: node.zone,
+        weight: node.weight,
+        client_address: node.client_address,
+        peer_address: node.peer_address,
+        health: node.health,
+        stage: if load.is_some() { NodeStage::Member } else { NodeStage::Spare },
+        state,
+        primaries,
+        replicas: copies,
+        info: None,
+    }
+}
+
+fn redundancy_status(bits: PartitionBits, redundancy: &Redundancy) -> RedundancyStatus {
+    let partitions = bits.count();
+    let factor = u32::from(redundancy.replication_factor);
+    RedundancyStatus {
+        zones_achieved_min: u32::from(redundancy.zones_covered_min),
+        zones_possible: redundancy.zones_total.min(factor),
+        under_replicated_partitions: if redundancy.under_replicated { partitions } else { 0 },
+        detail: redundancy_sentence(redundancy),
+    }
+}
+
+fn redundancy_sentence(redundancy: &Redundancy) -> String {
+    let (copies, zones) = (redundancy.owners_per_partition, redundancy.zones_covered_min);
+    let survives = match (redundancy.survives_zone_loss, redundancy.survives_node_loss) {
+        (true, _) => "tolerates the loss of any one zone",
+        (false, true) => "tolerates the loss of any one node, but not of every zone",
+        (false, false) => "the loss of a node makes its partitions unavailable",
+    };
+    format!(
+        "{copies} of {} replicas in at least {}: {survives}",
+        redundancy.replication_factor,
+        count(zones, "zone")
+    )
+}

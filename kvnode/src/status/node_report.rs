@@ -1,0 +1,287 @@
+//! Making reports of this node, and asking others for theirs.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
+
+use arc_swap::ArcSwap;
+use futures_util::future::join_all;
+use kvcore::event::Alarm;
+use kvcore::group::GroupSummary;
+use kvcore::message::DiskRoom;
+use kvcore::report::{AlarmReport, NodeReport, RaftReport, ReplicaReport};
+use kvcore::{GroupId, Level};
+use placement::{NodeId, PartitionId};
+use storage::{CountedReplica, Database, DiskGuard};
+
+use crate::core_handle::CoreHandle;
+use crate::core_handle::groups::GroupTable;
+use crate::identity::local::LocalNode;
+use crate::observability::alarms::{Alarms, numbered};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::runtime::clock;
+use crate::transport::Peers;
+use crate::view::View;
+
+/// Samples of requests that rates are taken from: one per second of housekeeping.
+const SAMPLES_MAX: usize = 10;
+
+/// Makes reports of this node, and asks the others for theirs. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct Reporter {
+    parts: ReporterParts,
+    summaries: Arc<ArcSwap<Vec<GroupSummary>>>,
+    samples: Arc<Mutex<VecDeque<Sample>>>,
+}
+
+/// Where a node looks to report.
+#[derive(Clone, Debug)]
+pub(crate) struct ReporterParts {
+    pub local: LocalNode,
+    pub peers: Peers,
+    pub core: CoreHandle,
+    pub groups: GroupTable,
+    pub database: Database,
+    pub disk: Arc<DiskGuard>,
+    pub alarms: Alarms,
+}
+
+/// How many requests the replicas had served at some moment.
+#[derive(Clone, Debug)]
+struct Sample {
+    at: Instant,
+    counts: Vec<(PartitionId, u64, u64)>,
+}
+
+impl Reporter {
+    pub(crate) fn new(parts: ReporterParts) -> Self {
+        Self { parts, summaries: Arc::default(), samples: Arc::default() }
+    }
+
+    pub(crate) fn parts(&self) -> &ReporterParts {
+        &self.parts
+    }
+
+    /// Notes how the replicas are and how many requests each has served so far; to be called about
+    /// once per second.
+    pub(crate) fn note(&self, summaries: Vec<GroupSummary>) {
+        self.summaries.store(Arc::new(summaries));
+        let groups = self.parts.groups.load();
+        let count =
+            |(group, _, replica): (GroupId, _, &crate::core_handle::groups::LocalReplica)| {
+                let (reads, writes) = replica.served();
+                group.partition().map(|partition| (partition, reads, writes))
+            };
+        let counts = groups.local().filter_map(count).collect();
+        let mut samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        samples.push_back(Sample { at: Instant::now(), counts });
+        if samples.len() > SAMPLES_MAX {
+            samples.pop_front();
+        }
+    }
+
+    /// The replicas on this node, as they were when last noted.
+    #[must_use]
+    pub fn summaries(&self) -> Arc<Vec<GroupSummary>> {
+        self.summaries.load_full()
+    }
+
+    /// This node's report, as things are now.
+    pub async fn own(&self) -> NodeReport {
+        let reporter = self.clone();
+        let mut summaries = self.parts.core.summaries().await;
+        if summaries.is_empty() {
+            // The core is too busy to tell.
+            summaries = self.summaries().to_vec();
+        }
+        let measure = move || reporter.measure(&summaries);
+        // Interrupted only when the runtime ends, and whoever asks with it.
+        tokio::task::spawn_blocking(measure).await.unwrap_or_default()
+    }
+
+    /// The reports of all nodes of the directory that answer in time.
+    pub(crate) async fn all(&self, view: &View, deadline: Instant) -> BTreeMap<NodeId, NodeReport> {
+        let ask = async |node: NodeId| {
+            if node == self.parts.local.id() {
+                return Some((node, self.own().await));
+            }
+            match self.parts.peers.call(node, PeerRequest::Report, deadline).await {
+                Ok(PeerAnswer::Report(report)) => Some((node, *report)),
+                Ok(_) | Err(_) => None,
+            }
+        };
+        // Whoever was given up is about to stop, if it runs at all.
+        let nodes = view.state.nodes.keys().filter(|node| !view.state.is_barred(**node));
+        join_all(nodes.map(|node| ask(*node))).await.into_iter().flatten().collect()
+    }
+
+    /// May read the disk.
+    fn measure(&self, summaries: &[GroupSummary]) -> NodeReport {
+        let ReporterParts { local: node, peers, disk, .. } = &self.parts;
+        let space = disk.space().ok();
+        let cluster_group = summaries.iter().find(|it| it.group == GroupId::CLUSTER);
+        let view = node.view();
+        let level = view.with(|view| view.map_or(Level::FIRST, |view| view.state.level));
+        let (replicas, data_bytes) = self.replicas(summaries, level);
+        let view_age = view.age().unwrap_or_default();
+        NodeReport {
+            disk_available: space.map_or(0, |space| space.available),
+            disk_total: space.map_or(0, |space| space.total),
+            disk_reserve: disk.reserve(),
+            replicas,
+            cluster_group: cluster_group.map(|it| RaftReport::of(it, level)),
+            disk_ok: disk.room() == DiskRoom::Enough,
+            data_bytes,
+            log_bytes: summaries.iter().map(|summary| summary.log_bytes).sum(),
+            epoch: view.epoch(),
+            revision: view.revision().get(),
+            view_age_ms: u64::try_from(view_age.as_millis()).unwrap_or(u64::MAX),
+            unix_ms: clock::wall_ms(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            alarms: [self.history_alarms(summaries), self.alarms()].concat(),
+            unreachable: peers.troubles(),
+        }
+    }
+
+    /// Replicas whose logs contradict their leaders', and what has happened lately to identities and recoveries.
+    fn history_alarms(&self, summaries: &[GroupSummary]) -> Vec<AlarmReport> {
+        let groups = |is_meant: fn(&GroupSummary) -> bool| {
+            let meant = summaries.iter().filter(|it| is_meant(it));
+            let partitions: Vec<_> = meant.clone().filter_map(|it| it.group.partition()).collect();
+            let membership = meant.count() > partitions.len();
+            let partitions = (!partitions.is_empty()).then(|| numbered(&partitions));
+            let parts = membership
+                .then(|| "the membership service".to_owned())
+                .into_iter()
+                .chain(partitions);
+            Some(parts.collect::<Vec<_>>().join(" and ")).filter(|text| !text.is_empty())
+        };
+        let name = &self.parts.local.registration().name;
+        let set_aside = groups(|it| it.is_set_aside).map(|groups| format!(
+            "replicas with writes that the cluster does not have are set aside ({groups}). To keep those writes, stop \
+             {name} and run `kvnode backup --partial` on its data directory. Then run `kvctl scrub --repair {name}`"
+        ));
+        let disputed = groups(|it| it.is_disputed).map(|groups| {
+            format!(
+                "replicas conflict with a leader, and no majority is available to resolve the \
+                 conflict ({groups}): start all nodes, and repair replicas that are set aside"
+            )
+        });
+        let differing =
+            set_aside.into_iter().chain(disputed).map(|detail| ("history-differs", detail));
+        let notices =
+            self.parts.alarms.notices().into_iter().map(|(what, detail)| (what.code(), detail));
+        differing
+            .chain(notices)
+            .map(|(code, detail)| AlarmReport { code: code.to_owned(), detail })
+            .collect()
+    }
+
+    fn alarms(&self) -> Vec<AlarmReport> {
+        let told = self.parts.alarms.list();
+        let mut alarms: Vec<_> = told.iter().map(AlarmReport::from).collect();
+        let damaged = self.parts.database.damaged_files();
+        if !damaged.is_empty() && !told.iter().any(|it| matches!(it, Alarm::UnreadableData { .. }))
+        {
+            let detail = format!(
+                "a corrupt file is still in use, and compactions are paused: replace this node, \
+                 using a new, empty data directory ({})",
+                damaged.join(", "),
+            );
+            alarms.push(AlarmReport { code: "unreadable-data".to_owned(), detail });
+        }
+        let standing = self.parts.alarms.standing().into_iter();
+        alarms.extend(
+            standing.map(|(what, detail)| AlarmReport { code: what.code().to_owned(), detail }),
+        );
+        let reserve = migration::readable_bytes(self.parts.disk.reserve());
+        let detail = match self.parts.disk.room() {
+            DiskRoom::Enough => return alarms,
+            DiskRoom::Low => {
+                format!(
+                    "free space is below the reserve of {reserve}: leaderships move to nodes with free space"
+                )
+            }
+            DiskRoom::Full => {
+                format!(
+                    "free space is below half of the reserve of {reserve}: the node has stopped accepting \
+                 replicated writes"
+                )
+            }
+        };
+        alarms.push(AlarmReport { code: "disk-full".to_owned(), detail });
+        alarms
+    }
+
+    /// The replicas of partitions, and the bytes of all their records in files.
+    fn replicas(&self, summaries: &[GroupSummary], level: Level) -> (Vec<ReplicaReport>, u64) {
+        let rates = self.rates();
+        let mut local: Vec<_> = summaries
+            .iter()
+            .filter_map(|summary| Some((summary.group.partition()?, summary)))
+            .collect();
+        local.sort_by_key(|(partition, _)| *partition);
+        let counted = local.iter().map(|&(partition, summary)| CountedReplica {
+            partition,
+            generation: summary.generation,
+            version: summary.state.version,
+        });
+        let sizes = self.parts.database.replica_sizes(&counted.collect::<Vec<_>>());
+        let replicas = local.iter().zip(&sizes).map(|(&(partition, summary), size)| {
+            let (millireads, milliwrites) = rates.get(&partition).copied().unwrap_or_default();
+            let (raft, keys, bytes) = (RaftReport::of(summary, level), size.keys, size.bytes);
+            ReplicaReport { partition, raft, keys, bytes, millireads, milliwrites }
+        });
+        (replicas.collect(), sizes.iter().map(|size| size.bytes_on_disk).sum())
+    }
+
+    /// Thousandths of reads and of writes per second, by partition.
+    fn rates(&self) -> BTreeMap<PartitionId, (u64, u64)> {
+        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let (Some(first), Some(last)) = (samples.front(), samples.back()) else {
+            return BTreeMap::new();
+        };
+        rates_between(first, last)
+    }
+}
+
+fn rates_between(first: &Sample, last: &Sample) -> BTreeMap<PartitionId, (u64, u64)> {
+    let millis = u64::try_from(last.at.duration_since(first.at).as_millis()).unwrap_or(u64::MAX);
+    if millis == 0 {
+        return BTreeMap::new();
+    }
+    let before: BTreeMap<_, _> = first
+        .counts
+        .iter()
+        .map(|(partition, reads, writes)| (*partition, (*reads, *writes)))
+        .collect();
+    // A replica that was made anew counts from 0.
+    let rate = |now: u64, then: u64| now.saturating_sub(then).saturating_mul(1_000_000) / millis;
+    let of = |(partition, reads, writes): &(PartitionId, u64, u64)| {
+        let then = before.get(partition).copied().unwrap_or_default();
+        (*partition, (rate(*reads, then.0), rate(*writes, then.1)))
+    };
+    last.counts.iter().map(of).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn rates_are_those_between_the_samples_and_never_negative() {
+        let start = Instant::now();
+        let partition = PartitionId::new;
+        let sample = |seconds, counts| Sample { at: start + Duration::from_secs(seconds), counts };
+        let first = sample(0, vec![(partition(1), 100, 10), (partition(2), 500, 50)]);
+        let last =
+            sample(4, vec![(partition(1), 300, 11), (partition(2), 4, 0), (partition(3), 8, 4)]);
+        let rates = rates_between(&first, &last);
+        assert_eq!(rates[&partition(1)], (50_000, 250));
+        assert_eq!(rates[&partition(2)], (0, 0), "it was made anew meanwhile");
+        assert_eq!(rates[&partition(3)], (2000, 1000));
+        assert!(rates_between(&first, &first).is_empty());
+    }
+}

@@ -1,0 +1,280 @@
+//! The cluster as the page under `/ui/` shows it. Most of it is taken from the API's own answers, so that the page says what
+//! `kvctl` says.
+
+use std::collections::BTreeMap;
+
+use kvapi::moment::utc;
+use kvapi::plans::{Cause, DraftAnswer, MoveRecord, MoveStage, PlanPreview, PlanRecord, Remark};
+use kvapi::{ClusterStatus, NodeCondition, NodeStatus};
+use kvcore::decisions::survey::Survey;
+use kvcore::report::Reports;
+use placement::{NodeId, NodeName};
+use webui::{
+    Alarm, Cluster, Condition, Health, HotKey, HotKeys, Load, Move, Node, Outcome, Partition, Plan,
+    Preview, Served, Stage, Staged, Step, Traffic, Wait,
+};
+
+use super::plans;
+use super::plans::name_of;
+use crate::observability::hot_keys::{HottestKeys, Ranking, add_up};
+use crate::observability::metrics::{Latencies, Totals};
+use crate::observability::traffic;
+use crate::observability::traffic::Lately;
+use crate::view::View;
+
+/// Hot keys of each kind that are shown.
+const HOT_KEYS_MAX: usize = 5;
+
+/// What is known when somebody looks.
+#[derive(Debug)]
+pub struct Look<'a> {
+    /// The node that answers.
+    pub here: &'a NodeName,
+    /// When, in unix milliseconds.
+    pub at_ms: u64,
+    /// The cluster state.
+    pub view: &'a View,
+    /// What the nodes that answer tell.
+    pub reports: &'a Reports,
+    /// What `kvctl status` shows.
+    pub status: &'a ClusterStatus,
+    /// What `kvctl plan show` shows, where something is staged and can be planned now.
+    pub draft: Option<DraftAnswer>,
+    /// The hottest keys of the nodes that tell.
+    pub hot_keys: &'a BTreeMap<NodeId, HottestKeys>,
+    /// What clients have asked for.
+    pub traffic: &'a Lately,
+}
+
+impl Look<'_> {
+    /// All of it.
+    #[must_use]
+    pub fn cluster(self) -> Cluster {
+        let status = self.status;
+        let plan = self.plan();
+        let alarm = |it: &kvapi::Alarm| Alarm { code: it.code.clone(), detail: it.detail.clone() };
+        Cluster {
+            seen_by: self.here.to_string(),
+            seen_at: time_of_day(self.at_ms),
+            id: status.cluster_id.clone(),
+            epoch: status.epoch.get(),
+            condition: condition(status, plan.as_ref()),
+            available: status.availability.now.clone(),
+            at_risk: status.availability.at_risk.clone(),
+            next_step: status.hint.clone(),
+            alarms: status.alarms.iter().map(alarm).collect(),
+            nodes: status.nodes.iter().map(|it| self.node(it)).collect(),
+            partitions: self.partitions(),
+            plan,
+            traffic: self.traffic(),
+            hot_keys: hot_keys(self.hot_keys),
+            staged: (!status.staged.is_empty()).then(|| staged(status, self.draft)),
+        }
+    }
+
+    fn node(&self, node: &NodeStatus) -> Node {
+        let info = node.info.as_ref();
+        Node {
+            name: name_of(self.view, node.id),
+            zone: node.zone.to_string(),
+            health: match self.status.condition_of(node) {
+                NodeCondition::Up => Health::Up,
+                NodeCondition::Suspect => Health::Suspect,
+                NodeCondition::DiskFull => Health::DiskFull,
+                NodeCondition::Down => Health::Down,
+            },
+            state: in_words(&node.state_name()),
+            copies: node.replicas,
+            // Others lead what a node led that does not answer.
+            leaders: info.map_or(0, |info| info.leaders),
+            data_bytes: info.map(|info| info.data_bytes),
+            disk: info
+                .map(|info| (info.disk_available, info.disk_total))
+                .filter(|(_, total)| *total > 0),
+            client_address: node.client_address.clone(),
+            version: info.map(|info| info.version.clone()).unwrap_or_default(),
+        }
+    }
+
+    fn partitions(&self) -> Vec<Partition> {
+        let Self { view, reports, .. } = self;
+        let places = self.status.nodes.iter().enumerate().map(|(place, node)| (node.id, place));
+        let places: BTreeMap<NodeId, usize> = places.collect();
+        let place = |node: &NodeId| places.get(node).copied();
+        let leaders =
+            Survey { state: &view.state, reports, is_live: |node| reports.contains_key(&node) }
+                .leaders();
+        let partition = |partition| Partition {
+            owners: view.owners(partition).filter_map(|node| place(&node)).collect(),
+            leader: leaders.get(&partition).and_then(place),
+        };
+        view.ring.partition_bits().partitions().map(partition).collect()
+    }
+
+    /// The newest plan that has not ended, as in the status.
+    fn plan(&self) -> Option<Plan> {
+        let plan = self.view.state.plans.iter().rev().find(|plan| !plan.is_over())?;
+        let record = plans::plan(self.view, plan);
+        let why = plans::why_plan(self.view, plan, self.reports);
+        let waits_for =
+            why.plan.map(|it| Wait { reason: it.reason, command: it.command, ..Wait::default() });
+        let wait = |cause: Cause| Wait {
+            moves: cause.moves,
+            stage: stage(cause.stage),
+            reason: cause.reason,
+            command: cause.command,
+        };
+        Some(Plan {
+            id: record.id,
+            is_published: record.epoch.is_some(),
+            loads: self.loads(&record),
+            moves: record.moves.iter().filter_map(moved).collect(),
+            copied: (record.bytes_done, record.bytes_total),
+            bytes_per_second: record.bytes_per_second,
+            left_ms: record.eta_ms,
+            waits_for: waits_for.unwrap_or_default(),
+            waits: why.causes.into_iter().map(wait).collect(),
+            changes: match record.changes.is_empty() {
+                true => vec![record.kind],
+                false => record.changes,
+            },
+        })
+    }
+
+    /// Copies before and after a plan: one side is the ring in force, and the moves are the difference.
+    fn loads(&self, plan: &PlanRecord) -> Vec<Load> {
+        let (mut gained, mut lost): (BTreeMap<&str, u32>, BTreeMap<&str, u32>) = Default::default();
+        for moved in plan.moves.iter().filter(|it| it.stage != MoveStage::Aborted) {
+            let ends = [(&mut gained, &moved.gain), (&mut lost, &moved.lose)];
+            for (counts, node) in ends {
+                if let Some(node) = node {
+                    *counts.entry(node).or_default() += 1;
+                }
+            }
+        }
+        let load = |node: &NodeStatus| {
+            let (name, now) = (name_of(self.view, node.id), node.replicas);
+            let count = |counts: &BTreeMap<&str, u32>| counts.get(&*name).copied().unwrap_or(0);
+            let (gained, lost) = (count(&gained), count(&lost));
+            let (before, after) = match plan.epoch {
+                Some(_) => ((now + lost).saturating_sub(gained), now),
+                None => (now, (now + gained).saturating_sub(lost)),
+            };
+            Load { node: name, before, after }
+        };
+        self.status.nodes.iter().map(load).collect()
+    }
+
+    fn traffic(&self) -> Traffic {
+        let seconds = traffic::STEP.as_secs_f64();
+        let served = |latencies: &Latencies| Served {
+            per_second: latencies.count() as f64 / seconds,
+            median_ms: latencies.quantile_ms(0.5),
+            p99_ms: latencies.quantile_ms(0.99),
+        };
+        let step = |totals: &Totals| Step {
+            reads: served(&totals.reads),
+            writes: served(&totals.writes),
+            failed_per_second: totals.failed as f64 / seconds,
+        };
+        let silent = self.traffic.silent.iter().map(|node| name_of(self.view, *node));
+        Traffic {
+            step_seconds: traffic::STEP.as_secs() as u32,
+            steps: self.traffic.steps.iter().map(|it| it.as_ref().map(step)).collect(),
+            silent: super::words::sorted(silent),
+        }
+    }
+}
+
+/// `12:03:21 UTC`.
+fn time_of_day(unix_ms: u64) -> String {
+    let moment = utc(unix_ms);
+    let time = moment.split_once('T').map_or(&*moment, |(_, time)| time);
+    format!("{} UTC", time.trim_end_matches('Z'))
+}
+
+/// A name of the API as people write it.
+fn in_words(name: &str) -> String {
+    name.replace('_', " ")
+}
+
+fn condition(status: &ClusterStatus, plan: Option<&Plan>) -> Condition {
+    let availability = &status.availability;
+    let is_blocked = plan.is_some_and(|plan| plan.waits.iter().any(|wait| wait.stage.is_none()));
+    match availability.is_full {
+        false => Condition::Unavailable,
+        true if is_blocked
+            || !status.alarms.is_empty()
+            || availability.partitions_under_replicated > 0 =>
+        {
+            Condition::Degraded
+        }
+        true => Condition::Good,
+    }
+}
+
+/// Where moves are; none if they are blocked or were given up.
+fn stage(stage: MoveStage) -> Option<Stage> {
+    Some(match stage {
+        MoveStage::Pending => Stage::Waiting,
+        MoveStage::Copying => Stage::Copying,
+        MoveStage::CatchingUp => Stage::CatchingUp,
+        MoveStage::Verified | MoveStage::Swapping => Stage::Verified,
+        MoveStage::Serving | MoveStage::Retiring | MoveStage::Done => Stage::Moved,
+        MoveStage::Blocked | MoveStage::Aborted => return None,
+    })
+}
+
+/// A move that was not given up.
+fn moved(record: &MoveRecord) -> Option<Move> {
+    Some(Move {
+        partition: record.partition.get(),
+        from: record.lose.clone(),
+        to: record.gain.clone(),
+        stage: stage(record.step.unwrap_or(record.stage))?,
+        stage_name: in_words(record.stage.name()),
+        copied: (record.bytes_done, record.bytes_total),
+        bytes_per_second: record.bytes_per_second,
+        left_ms: record.eta_ms,
+        trouble: record.reason.clone().or_else(|| record.last_error.clone()),
+    })
+}
+
+fn staged(status: &ClusterStatus, draft: Option<DraftAnswer>) -> Staged {
+    let refused = |Remark { code, detail }| Outcome::Refused(Alarm { code, detail });
+    let outcome = match draft {
+        Some(DraftAnswer { refusal: Some(rule), .. }) => refused(rule),
+        Some(DraftAnswer { preview: Some(plan), .. }) => Outcome::Plan(preview(&plan)),
+        Some(_) | None => Outcome::Unknown,
+    };
+    Staged { changes: status.staged.clone(), outcome }
+}
+
+fn preview(plan: &PlanPreview) -> Preview {
+    let load = |node: &kvapi::plans::NodeChange| Load {
+        node: node.node.clone(),
+        before: node.copies_before,
+        after: node.copies_after,
+    };
+    Preview {
+        loads: plan.nodes.iter().map(load).collect(),
+        copies: plan.copies_moved,
+        copies_min: plan.copies_moved_min,
+        bytes: plan.bytes_moved,
+        takes_ms: plan.seconds_at_throttle.map(|seconds| seconds.saturating_mul(1000)),
+        protection_before: plan.before.protection(),
+        protection_after: plan.after.protection(),
+        warnings: plan.cautions(),
+    }
+}
+
+fn hot_keys(nodes: &BTreeMap<NodeId, HottestKeys>) -> HotKeys {
+    let hottest = |ranking: fn(&HottestKeys) -> &Ranking| {
+        let keys = add_up(nodes.values(), ranking, HOT_KEYS_MAX).into_iter();
+        keys.map(|(key, rate)| HotKey { key: key.to_vec(), per_second: rate.least }).collect()
+    };
+    HotKeys { reads: hottest(|node| &node.reads), writes: hottest(|node| &node.writes) }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,53 @@
+use std::time::Duration;
+
+use super::*;
+use crate::http::tests::fake::{first_view, name, reports};
+use crate::status;
+
+/// The page of a cluster of three, some of which are down.
+fn seen(down: &[u128], traffic: &Lately) -> Cluster {
+    let view = first_view();
+    let reports = reports(&view, down);
+    let status = status::status(&view, Duration::ZERO, &reports, false);
+    let look = Look {
+        here: &name("n1"),
+        at_ms: 1_700_000_000_000,
+        view: &view,
+        reports: &reports,
+        status: &status,
+        draft: None,
+        hot_keys: &BTreeMap::new(),
+        traffic,
+    };
+    look.cluster()
+}
+
+#[test]
+fn what_a_dead_node_does_not_tell_is_not_made_up() {
+    let well = seen(&[], &Lately::default());
+    assert_eq!((well.condition, &*well.seen_at), (Condition::Good, "22:13:20 UTC"));
+    assert!(well.partitions.iter().all(|it| it.owners.len() == 3 && it.leader.is_some()));
+
+    let cluster = seen(&[2], &Lately { steps: Vec::new(), silent: vec![NodeId::from_u128(2)] });
+    assert_eq!(cluster.condition, Condition::Degraded);
+    assert!(cluster.available.ends_with("n2 (z2) is down"), "{}", cluster.available);
+    let node = &cluster.nodes[1];
+    assert_eq!((node.health, node.leaders, node.copies), (Health::Down, 0, 16));
+    assert_eq!((node.data_bytes, node.disk, &*node.version), (None, None, ""));
+    assert!(cluster.partitions.iter().all(|it| it.leader.is_some_and(|leader| leader != 1)));
+    assert_eq!(cluster.traffic.silent, ["n2"]);
+
+    let cluster = seen(&[2, 3], &Lately::default());
+    assert_eq!(cluster.condition, Condition::Unavailable);
+    assert!(cluster.partitions.iter().all(|it| it.leader.is_none()));
+}
+
+#[test]
+fn rates_are_those_of_a_second() {
+    let totals = Totals { failed: 25, ..Totals::default() };
+    let traffic = Lately { steps: vec![None, Some(totals)], silent: Vec::new() };
+    let told = seen(&[], &traffic).traffic;
+    assert_eq!(told.steps[0], None);
+    let step = told.steps[1].unwrap();
+    assert_eq!((step.failed_per_second, step.reads), (2.5, Served::default()));
+}

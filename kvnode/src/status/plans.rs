@@ -1,0 +1,507 @@
+//! Plans and moves in the words of the API, with nodes by their names.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
+use std::time::Duration;
+
+use kvapi::plans::{
+    Cause, ClusterSettings, GateRecord, Migrations, MoveRecord, MoveStage, PlanPhase, PlanRecord,
+    PlanSummary, PlanWhy, SignalsRecord, Why, WhyAnswer,
+};
+use kvcore::cluster;
+use kvcore::report::{NodeReport, Reports};
+use migration::{
+    Gate, Move, MoveId, Obstacle, Phase, Plan, PlanId, PlanKind, Signals, Stage, Step,
+};
+use placement::{Change, NodeId, PartitionId};
+
+use super::words::all_of;
+use crate::runtime::clock;
+use crate::view::View;
+
+/// Most partitions that are named of those with one cause.
+const CAUSE_PARTITIONS_MAX: usize = 8;
+
+/// The name of a node, also of one that has left; its identity if it was never heard of. Of two nodes
+/// with one name the text says which is meant.
+pub fn name_of(view: &View, node: NodeId) -> String {
+    let state = &view.state;
+    let left = || state.departed.get(&node).map(|departure| &departure.name);
+    let Some(name) = view.name_of(node).or_else(left) else { return node.to_string() };
+    let holder = state.node_named(name).map(|record| record.registration.id);
+    if state.predecessor(node).is_some() {
+        format!("{name} (new)")
+    } else if state.is_barred(node) && holder.is_some_and(|holder| holder != node) {
+        format!("{name} (lost)")
+    } else {
+        name.to_string()
+    }
+}
+
+/// The voters of group 0, in brackets.
+pub fn managers(view: &View) -> String {
+    let mut names: Vec<String> =
+        view.state.group0.iter().map(|member| name_of(view, member.node)).collect();
+    names.sort_unstable();
+    format!(" ({})", names.join(", "))
+}
+
+/// A text with the names of nodes in place of their identities.
+pub fn with_names(text: &impl Display, view: &View) -> String {
+    let mut text = text.to_string();
+    for id in view.state.nodes.keys().chain(view.state.departed.keys()) {
+        let identity = id.to_string();
+        if text.contains(&identity) {
+            text = text.replace(&identity, &name_of(view, *id));
+        }
+    }
+    text
+}
+
+/// A change in words.
+pub fn change(view: &View, change: &Change) -> String {
+    match change {
+        Change::Join(spec) => format!("join {} in zone {}", spec.name, spec.zone),
+        Change::Drain(node) => format!("drain {}", name_of(view, *node)),
+        Change::Remove(node)
+            if view.state.barred_members().contains(node) && view.state.draft.contains(change) =>
+        {
+            format!("remove the evicted {}", name_of(view, *node))
+        }
+        Change::Remove(node) => format!("remove {}", name_of(view, *node)),
+        Change::Replace { old, new } => {
+            format!("replace {} with {}", name_of(view, *old), new.name)
+        }
+        Change::ReplaceLost { old: _, new } => {
+            format!("replace the dead {0} with the new {0}", new.name)
+        }
+        Change::Reweight { node, weight } => {
+            format!("change the weight of {} to {weight}", name_of(view, *node))
+        }
+    }
+}
+
+/// The changes of a plan in words, those of one kind together.
+fn changes(view: &View, plan: &Plan) -> Vec<String> {
+    let by_itself = if plan.kind == PlanKind::Repair { " (automatic repair)" } else { "" };
+    let words = plan.changes.iter().map(|it| format!("{}{by_itself}", change(view, it)));
+    let mut changes: Vec<String> = words.collect();
+    changes.sort_unstable();
+    changes
+}
+
+/// The answer of `GET /v1/admin/migrations`.
+pub fn migrations(view: &View) -> Migrations {
+    Migrations { plans: view.state.plans.iter().rev().map(|it| plan(view, it)).collect() }
+}
+
+/// A plan with its moves.
+pub fn plan(view: &View, plan: &Plan) -> PlanRecord {
+    let (epoch, reason) = match &plan.phase {
+        Phase::Moving => (None, None),
+        Phase::Published { epoch, .. } | Phase::Finished { epoch, .. } => (Some(*epoch), None),
+        Phase::Aborted { reason, .. } => (None, Some(with_names(reason, view))),
+    };
+    let published = epoch.and_then(|epoch| view.state.history.iter().find(|it| it.epoch == epoch));
+    let ended_at = match plan.phase {
+        Phase::Finished { at_ms, .. } | Phase::Aborted { at_ms, .. } => Some(at_ms),
+        Phase::Moving | Phase::Published { .. } => None,
+    };
+    let copied = Copied::of(view, plan);
+    PlanRecord {
+        id: plan.id.get(),
+        kind: kind(plan),
+        phase: phase(plan),
+        reason,
+        changes: changes(view, plan),
+        base_epoch: plan.base_epoch,
+        epoch,
+        applied_at: plan.applied_at_ms,
+        published_at: published.map(|it| it.activated_at_ms),
+        ended_at,
+        paused: plan.paused,
+        copies_paused: view.state.settings.copy_rate(&plan.changes) == 0,
+        grace_ends_at: grace_ends_at(view, plan),
+        can_roll_back: can_roll_back(view, plan),
+        bytes_done: copied.done,
+        bytes_total: copied.total,
+        bytes_per_second: copied.bytes_per_second,
+        eta_ms: copied.eta_ms,
+        copies_min: plan.copies_min,
+        signals: plan.signals.map(|it| signals(view, &it)),
+        moves: plan.numbered().map(|(id, it)| move_record(view, id, it)).collect(),
+    }
+}
+
+fn phase(plan: &Plan) -> PlanPhase {
+    match plan.phase {
+        Phase::Moving => PlanPhase::Moving,
+        Phase::Published { .. } => PlanPhase::Published,
+        Phase::Finished { .. } => PlanPhase::Finished,
+        Phase::Aborted { .. } => PlanPhase::Aborted,
+    }
+}
+
+/// Where a move is, as the API names it.
+pub fn stage(stage: &Stage) -> MoveStage {
+    match stage {
+        Stage::Running(running) => step(*running),
+        Stage::Blocked { .. } => MoveStage::Blocked,
+        Stage::Done => MoveStage::Done,
+        Stage::Aborted(_) => MoveStage::Aborted,
+    }
+}
+
+fn step(step: Step) -> MoveStage {
+    match step {
+        Step::Pending => MoveStage::Pending,
+        Step::Copying => MoveStage::Copying,
+        Step::CatchingUp => MoveStage::CatchingUp,
+        Step::Verified => MoveStage::Verified,
+        Step::Swapping => MoveStage::Swapping,
+        Step::Serving => MoveStage::Serving,
+        Step::Retiring => MoveStage::Retiring,
+    }
+}
+
+/// What a plan is for, in words.
+pub fn kind(plan: &Plan) -> String {
+    match plan.kind {
+        PlanKind::Changes => "changes".to_owned(),
+        PlanKind::Rollback(of) => format!("rollback of plan {of}"),
+        PlanKind::Repair => "automatic repair".to_owned(),
+    }
+}
+
+/// Whether `migrate rollback` would take a plan back now. There is no way back to a ring with nodes that
+/// were removed.
+pub fn can_roll_back(view: &View, plan: &Plan) -> bool {
+    let is_current = view.state.current_plan().is_some_and(|current| current.id == plan.id);
+    is_current && plan.is_serving() && cluster::rollback_order(&view.state, plan.id, 0).is_ok()
+}
+
+/// Until when old copies are kept for a rollback, in unix milliseconds; none if there are none, or if
+/// they are being deleted.
+pub fn grace_ends_at(view: &View, plan: &Plan) -> Option<u64> {
+    let Phase::Published { at_ms, .. } = plan.phase else { return None };
+    let has_old_copies = plan.moves.iter().any(|moved| moved.lose.is_some() && !moved.is_over());
+    let grace_ms = view.state.settings.grace_ms;
+    let is_kept = has_old_copies && !plan.is_grace_over(grace_ms, clock::wall_ms());
+    is_kept.then(|| at_ms.saturating_add(grace_ms))
+}
+
+/// A plan at a glance.
+pub fn summary(view: &View, plan: &Plan) -> PlanSummary {
+    let mut stages: BTreeMap<MoveStage, u32> = BTreeMap::new();
+    for moved in &plan.moves {
+        *stages.entry(stage(&moved.stage)).or_default() += 1;
+    }
+    let copied = Copied::of(view, plan);
+    PlanSummary {
+        id: plan.id.get(),
+        kind: kind(plan),
+        changes: changes(view, plan),
+        phase: phase(plan),
+        paused: plan.paused,
+        stages,
+        bytes_done: copied.done,
+        bytes_total: copied.total,
+        eta_ms: copied.eta_ms,
+        grace_ends_at: grace_ends_at(view, plan),
+        signals: plan.signals.map(|it| signals(view, &it)),
+    }
+}
+
+/// Bytes that a plan has copied, and those that it copies in all.
+pub fn copied_bytes(view: &View, plan: &Plan) -> (u64, u64) {
+    let copied = Copied::of(view, plan);
+    (copied.done, copied.total)
+}
+
+/// How far all copies of a plan are.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Copied {
+    done: u64,
+    total: u64,
+    bytes_per_second: u64,
+    eta_ms: Option<u64>,
+}
+
+impl Copied {
+    /// A copy that has not begun is taken for as large as the mean of those that have.
+    fn of(view: &View, plan: &Plan) -> Self {
+        let copies = plan.moves.iter().filter(|moved| moved.gain.is_some());
+        let mut copied = Self::default();
+        let (mut known, mut unknown) = (0, 0);
+        let mut targets = BTreeSet::new();
+        for moved in copies {
+            let progress = &moved.progress;
+            copied.done = copied.done.saturating_add(progress.bytes_done);
+            copied.total = copied.total.saturating_add(progress.bytes_total);
+            match (progress.bytes_total, moved.stage.step()) {
+                (0, Some(Step::Pending | Step::Copying)) => unknown += 1,
+                _ => known += 1,
+            }
+            if moved.stage == Stage::Running(Step::Copying) {
+                let rate = copied.bytes_per_second.saturating_add(progress.bytes_per_second);
+                copied.bytes_per_second = rate;
+                targets.extend(moved.gain.map(|gain| gain.node));
+            }
+        }
+        // Rates are those of the last records, which come in bursts; the throttle holds on the whole.
+        let throttle = view.state.settings.copy_rate(&plan.changes);
+        let at_most = throttle.saturating_mul(targets.len() as u64);
+        copied.bytes_per_second = copied.bytes_per_second.min(at_most);
+        let rest = (copied.total / u64::max(known, 1)).saturating_mul(unknown);
+        copied.total = copied.total.saturating_add(rest);
+        if plan.is_moving() && !plan.paused {
+            copied.eta_ms = eta_ms(copied.done, copied.total, copied.bytes_per_second);
+        }
+        copied
+    }
+}
+
+/// Milliseconds until everything is copied at this rate; none if nothing is copied.
+fn eta_ms(done: u64, total: u64, bytes_per_second: u64) -> Option<u64> {
+    let left = total.saturating_sub(done);
+    left.saturating_mul(1000).checked_div(bytes_per_second)
+}
+
+fn signals(view: &View, signals: &Signals) -> SignalsRecord {
+    SignalsRecord {
+        pass: signals.pass(view.state.ring.partition_bits().count()),
+        nodes_behind: signals.nodes_behind,
+        under_replicated: signals.under_replicated,
+        backlog: signals.backlog,
+        misrouted_per_mille: signals.misrouted_per_mille,
+        unverified: signals.unverified,
+        copies_left: signals.copies_left,
+    }
+}
+
+fn move_record(view: &View, id: MoveId, moved: &Move) -> MoveRecord {
+    let name = |member: Option<migration::Member>| member.map(|member| name_of(view, member.node));
+    let reason = match &moved.stage {
+        Stage::Blocked { reason, .. } => Some(with_names(reason, view)),
+        Stage::Aborted(reason) => Some(with_names(reason, view)),
+        Stage::Running(_) | Stage::Done => None,
+    };
+    MoveRecord {
+        number: id.number,
+        partition: moved.partition,
+        gain: name(moved.gain),
+        lose: name(moved.lose),
+        stage: stage(&moved.stage),
+        step: moved.stage.step().map(step),
+        reason,
+        lacks_majority: moved.stage.lacks_majority(),
+        since: moved.since_ms,
+        bytes_done: moved.progress.bytes_done,
+        bytes_total: moved.progress.bytes_total,
+        bytes_per_second: moved.progress.bytes_per_second,
+        eta_ms: match moved.stage {
+            Stage::Running(Step::Copying) if moved.progress.bytes_total > 0 => {
+                let progress = &moved.progress;
+                eta_ms(progress.bytes_done, progress.bytes_total, progress.bytes_per_second)
+            }
+            Stage::Running(_) | Stage::Blocked { .. } | Stage::Done | Stage::Aborted(_) => None,
+        },
+        failures: moved.progress.failures,
+        last_error: moved.progress.last_error.clone(),
+        retry_at: moved.progress.retry_at_ms,
+        watermark: moved.watermark.map(|index| index.get()),
+        gate: moved.gate.map(gate),
+        after_swap: moved.after_swap.map(gate),
+        residue: moved.residue.is_some(),
+    }
+}
+
+fn gate(gate: Gate) -> GateRecord {
+    GateRecord { index: gate.index.get(), digest: format!("{:032x}", gate.digest) }
+}
+
+/// The answer of `GET /v1/admin/migrations/why?partition=P`: its moves, of one plan or of all.
+pub fn why_partition(
+    view: &View,
+    partition: PartitionId,
+    plan: Option<PlanId>,
+    reports: &Reports,
+) -> WhyAnswer {
+    let mut moves = Vec::new();
+    let plans = view.state.plans.iter().rev();
+    for plan in plans.filter(|it| plan.is_none_or(|id| it.id == id)) {
+        for (id, it) in plan.numbered().filter(|(_, it)| it.partition == partition) {
+            let told = explain(view, plan, it, reports);
+            moves.push(Why {
+                plan: plan.id.get(),
+                record: move_record(view, id, it),
+                reason: told.reason,
+                command: told.command,
+            });
+        }
+    }
+    WhyAnswer { moves, ..WhyAnswer::default() }
+}
+
+/// The answer of `GET /v1/admin/migrations/why`: what the moves of a plan wait for, and the plan.
+pub fn why_plan(view: &View, plan: &Plan, reports: &Reports) -> WhyAnswer {
+    let mut causes: Vec<Cause> = Vec::new();
+    for moved in plan.moves.iter().filter(|moved| !moved.stage.is_ended()) {
+        let told = explain(view, plan, moved, reports);
+        let stage = stage(&moved.stage);
+        let known =
+            causes.iter_mut().find(|cause| cause.stage == stage && cause.reason == told.reason);
+        match known {
+            Some(cause) => {
+                cause.moves += 1;
+                let is_new = cause.partitions.last() != Some(&moved.partition);
+                if is_new && cause.partitions.len() < CAUSE_PARTITIONS_MAX {
+                    cause.partitions.push(moved.partition);
+                }
+            }
+            None => causes.push(Cause {
+                plan: plan.id.get(),
+                stage,
+                reason: told.reason,
+                command: told.command,
+                moves: 1,
+                partitions: vec![moved.partition],
+            }),
+        }
+    }
+    causes.sort_by_key(|cause| (cause.stage != MoveStage::Blocked, std::cmp::Reverse(cause.moves)));
+    let lost = without_majority(view, reports).filter(|_| !plan.is_over());
+    let (reason, command) = lost.unwrap_or_else(|| {
+        let (reason, command) = plan_waits_for(view, plan);
+        (reason, command.map(str::to_owned))
+    });
+    let plan = PlanWhy { plan: plan.id.get(), phase: phase(plan), reason, command };
+    WhyAnswer { causes, plan: Some(plan), ..WhyAnswer::default() }
+}
+
+fn explain(view: &View, plan: &Plan, it: &Move, reports: &Reports) -> migration::Explanation {
+    let needed = match &it.stage {
+        Stage::Blocked {
+            reason:
+                Obstacle::TargetDown(node) | Obstacle::VoterDown(node) | Obstacle::OldOwnerDown(node),
+            at: _,
+        } => Some(*node),
+        Stage::Running(Step::Copying | Step::CatchingUp)
+        | Stage::Blocked { reason: Obstacle::CopyFails(..), at: _ } => {
+            it.gain.map(|gain| gain.node)
+        }
+        _ => None,
+    };
+    if let Some(told) = needed.and_then(|node| cut_off(view, node, reports)) {
+        return told;
+    }
+    let rate = view.state.settings.copy_rate(&plan.changes);
+    let mut told = migration::why(plan, it, rate, |node| name_of(view, node));
+    if told.command.as_deref() == Some(migration::AFTER_THE_SWAP) {
+        told.command = Some(in_grace(view, plan).to_owned());
+    }
+    told
+}
+
+/// What an operator can do with a plan whose old copies are kept.
+fn in_grace(view: &View, plan: &Plan) -> &'static str {
+    match can_roll_back(view, plan) {
+        true => migration::AFTER_THE_SWAP,
+        false => "kvctl migrate end-grace (deletes the old replicas now)",
+    }
+}
+
+/// A node that answers here and that others cannot reach: nothing is wrong with it, but with the way between them.
+fn cut_off(view: &View, node: NodeId, reports: &Reports) -> Option<migration::Explanation> {
+    reports.get(&node)?;
+    let misses = |(by, report): (&NodeId, &NodeReport)| {
+        report.unreachable.get(&node).map(|reason| (name_of(view, *by), reason.clone()))
+    };
+    let missed: Vec<(String, String)> = reports.iter().filter_map(misses).collect();
+    let (_, reason) = missed.first()?;
+    let (name, by) = (name_of(view, node), all_of(missed.iter().map(|(by, _)| by)));
+    Some(migration::Explanation {
+        reason: format!("{name} is up, but {by} cannot reach it: {reason}"),
+        command: Some(format!("check the network between {by} and {name}")),
+    })
+}
+
+/// Why no plan goes on while most of the nodes that manage the cluster state do not answer.
+fn without_majority(view: &View, reports: &Reports) -> Option<(String, Option<String>)> {
+    let voters = &view.state.group0;
+    let is_silent = |node: &NodeId| !reports.contains_key(node);
+    let silent: Vec<NodeId> = voters.iter().map(|it| it.node).filter(is_silent).collect();
+    if 2 * silent.len() < voters.len() {
+        return None;
+    }
+    let names = all_of(silent.iter().map(|node| name_of(view, *node)));
+    let reason = format!(
+        "no plan can proceed: {} of the {} nodes of the membership service are not responding",
+        silent.len(),
+        voters.len()
+    );
+    Some((reason, Some(format!("start {names}"))))
+}
+
+/// What a plan as a whole waits for, and the command that takes it on.
+fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<&'static str>) {
+    let blocked = plan.moves.iter().any(|moved| matches!(moved.stage, Stage::Blocked { .. }));
+    let words = |text: &str| text.to_owned();
+    match &plan.phase {
+        Phase::Finished { .. } => (words("the plan is finished"), None),
+        Phase::Aborted { reason, .. } => match plan.is_over() {
+            true => (format!("the plan was aborted: {}", with_names(reason, view)), None),
+            false => (words("the plan was aborted; its new replicas are being deleted"), None),
+        },
+        Phase::Moving | Phase::Published { .. } if plan.paused => {
+            (words("the plan is paused"), Some("kvctl migrate resume"))
+        }
+        Phase::Moving | Phase::Published { .. } if blocked => (words("moves are blocked"), None),
+        Phase::Moving => {
+            (words("data is being transferred and verified; then the new ring is published"), None)
+        }
+        Phase::Published { .. } if !plan.is_serving() => (
+            words("the new ring is published; partitions are switching to their new replicas"),
+            None,
+        ),
+        Phase::Published { .. } if grace_ends_at(view, plan).is_some() => (
+            words("the new ring is in use; old replicas are kept until the grace period ends"),
+            Some(in_grace(view, plan)),
+        ),
+        Phase::Published { .. } => (unmet(plan.signals.as_ref()), None),
+    }
+}
+
+/// The signals that do not pass, in words.
+fn unmet(signals: Option<&Signals>) -> String {
+    let Some(it) = signals else { return "the final checks have not run yet".to_owned() };
+    let counts = [
+        (u64::from(it.nodes_behind), "nodes do not use the new ring yet"),
+        (u64::from(it.under_replicated), "partitions are under-replicated"),
+        (it.backlog, "log entries are not replicated yet"),
+        (u64::from(it.misrouted_per_mille), "per mille of requests are misrouted"),
+        (u64::from(it.unverified), "moves are not verified after the switch"),
+        (u64::from(it.copies_left), "old replicas are not deleted yet"),
+    ];
+    let parts = counts.iter().filter(|(count, _)| *count > 0);
+    let parts: Vec<String> = parts.map(|(count, what)| format!("{count} {what}")).collect();
+    match parts.is_empty() {
+        true => "the final checks are being recorded".to_owned(),
+        false => parts.join("; "),
+    }
+}
+
+/// The answer of `GET /v1/admin/settings`.
+pub fn settings(settings: &cluster::ClusterSettings) -> ClusterSettings {
+    let millis = |time: Option<Duration>| {
+        u64::try_from(time.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
+    };
+    ClusterSettings {
+        copy_bytes_per_second: settings.copy.bytes_per_second,
+        moves_per_node: settings.copy.moves_per_node,
+        grace_ms: settings.grace_ms,
+        repair_after_ms: millis(settings.repair_after()),
+        membership_voters: settings.group0_voters(),
+        scrub_every_ms: millis(settings.scrub_every()),
+    }
+}

@@ -1,0 +1,125 @@
+//! Who has a place among the connections of the peer port.
+//!
+//! Strangers cost nothing until they have greeted: there are few places for them, and whoever has waited longest gives
+//! way to the next. Each node has a few places of its own, and its newest connections have them.
+
+use std::collections::{HashMap, VecDeque};
+
+use placement::NodeId;
+use tokio::task::{AbortHandle, Id};
+
+/// Connections that have not greeted. A node greets within milliseconds.
+const STRANGERS_MAX: usize = 256;
+/// Connections of one node: two, and those that they take the place of.
+const PER_NODE_MAX: usize = 8;
+/// Connections that have greeted, of all nodes together.
+const GREETED_MAX: usize = 2048;
+
+/// The open connections, oldest first.
+#[derive(Debug, Default)]
+pub struct Slots {
+    strangers: VecDeque<AbortHandle>,
+    by_node: HashMap<NodeId, VecDeque<AbortHandle>>,
+    greeted: usize,
+}
+
+impl Slots {
+    /// Gives a new connection a place.
+    pub fn enter(&mut self, connection: AbortHandle) {
+        if self.strangers.len() >= STRANGERS_MAX
+            && let Some(oldest) = self.strangers.pop_front()
+        {
+            oldest.abort();
+        }
+        self.strangers.push_back(connection);
+    }
+
+    /// A connection has greeted as this node. Returns whether there is a place for it.
+    pub fn greeted(&mut self, connection: Id, node: NodeId) -> bool {
+        let place = self.strangers.iter().position(|stranger| stranger.id() == connection);
+        let Some(connection) = place.and_then(|place| self.strangers.remove(place)) else {
+            return true;
+        };
+        let others = self.by_node.entry(node).or_default();
+        if others.len() >= PER_NODE_MAX
+            && let Some(oldest) = others.pop_front()
+        {
+            oldest.abort();
+            self.greeted -= 1;
+        }
+        if self.greeted >= GREETED_MAX {
+            connection.abort();
+            return false;
+        }
+        others.push_back(connection);
+        self.greeted += 1;
+        true
+    }
+
+    /// A connection has ended.
+    pub fn left(&mut self, connection: Id) {
+        self.strangers.retain(|stranger| stranger.id() != connection);
+        let greeted = &mut self.greeted;
+        self.by_node.retain(|_, connections| {
+            let before = connections.len();
+            connections.retain(|other| other.id() != connection);
+            *greeted -= before - connections.len();
+            !connections.is_empty()
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::task::JoinSet;
+
+    /// So many connections that stay until they are ended.
+    fn connections(count: usize) -> (JoinSet<()>, Vec<AbortHandle>) {
+        let mut set = JoinSet::new();
+        let handles = (0..count).map(|_| set.spawn(std::future::pending())).collect();
+        (set, handles)
+    }
+
+    async fn ended(set: &mut JoinSet<()>) -> usize {
+        let mut ended = 0;
+        while tokio::time::timeout(std::time::Duration::from_millis(50), set.join_next())
+            .await
+            .is_ok()
+        {
+            ended += 1;
+        }
+        ended
+    }
+
+    #[tokio::test]
+    async fn a_thousand_silent_strangers_do_not_keep_a_node_out() {
+        let (mut set, handles) = connections(1000);
+        let mut places = Slots::default();
+        let node = NodeId::from_u128(1);
+        for (number, connection) in handles.into_iter().enumerate() {
+            let id = connection.id();
+            places.enter(connection);
+            if number % 500 == 250 {
+                assert!(places.greeted(id, node));
+            }
+        }
+        assert_eq!(ended(&mut set).await, 1000 - STRANGERS_MAX - 2);
+        assert_eq!(places.by_node[&node].len(), 2);
+    }
+
+    #[tokio::test]
+    async fn a_node_has_a_few_connections_and_the_newest_stay() {
+        let (mut set, handles) = connections(PER_NODE_MAX + 3);
+        let mut places = Slots::default();
+        let ids: Vec<Id> = handles.iter().map(AbortHandle::id).collect();
+        for connection in handles {
+            let id = connection.id();
+            places.enter(connection);
+            assert!(places.greeted(id, NodeId::from_u128(1)));
+        }
+        assert_eq!(ended(&mut set).await, 3);
+        places.left(ids[PER_NODE_MAX]);
+        assert_eq!((places.greeted, places.by_node.len()), (PER_NODE_MAX - 1, 1));
+    }
+}
