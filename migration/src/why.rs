@@ -8,7 +8,7 @@ use crate::stage::{AbortReason, Obstacle, Stage, Step};
 
 /// What an operator can do with a plan whose old copies are kept: opposite things.
 pub const AFTER_THE_SWAP: &str = "kvctl migrate end-grace (deletes the old replicas now), \
-     or kvctl migrate rollback (returns to the previous ring)";
+     or kvctl migrate rollback (undoes this plan)";
 
 /// An explanation for an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -60,8 +60,8 @@ pub fn draft() -> Value {
 
 const SHOWN: &str = "\
 staged       join n4 in zone z1
-base         epoch 1, digest 18a2ac9a0637f81fc4325fbf0fc53ca1
-transfers    8 replicas to move (minimum 8), 8.00 MiB of keys and values
+applies to   ring epoch 1, plan digest 18a2ac9a0637f81fc4325fbf0fc53ca1
+transfers    8 replicas to move (minimum 8), about 8.00 MiB
 primaries    4 to change (minimum 3)
 duration     about 2 s
 balance      replicas 1.00 -> 1.50, primaries 1.00 -> 1.00 (busiest node / mean)

@@ -71,7 +71,7 @@ fn told_to(local: &LocalNode, refusal: &ClusterRefusal) -> String {
             known.name
         ),
         (ClusterRefusal::NameTaken { .. }, None) => format!(
-            "another {name} is still up. This node can replace it a few seconds after it stops; \
+            "the previous {name} does not count as down yet. This node can replace it a few seconds after it stops; \
              if it is not a replacement, give this node another name"
         ),
         (ClusterRefusal::NameLeaving { .. }, _) => format!(

@@ -283,7 +283,7 @@ fn is_in_grace(view: &View, plan: &Plan) -> bool {
 fn grace(view: &View, plan: &Plan) -> Option<String> {
     let until = grace_ends_at(view, plan).filter(|_| plan.is_serving()).map(kvapi::moment::utc)?;
     let back = match can_roll_back(view, plan) {
-        true => ", `kvctl migrate rollback` returns to the previous ring",
+        true => ", `kvctl migrate rollback` undoes the last plan",
         false => "",
     };
     Some(format!(

@@ -97,6 +97,8 @@ fn every_invariant_holds_in_every_weather() {
     ] {
         assert!(met >= MET_MIN, "the seeds met only {met} {what}");
     }
+    let evictions = counters.repairs_by_itself;
+    assert!(evictions >= MET_MIN / 10, "the seeds met only {evictions} automatic evictions");
     // Rarer: a process has to end amid a copy whose source stays.
     let resumed = counters.snapshots_resumed;
     assert!(resumed >= MET_MIN / 5, "the seeds met only {resumed} copies that went on");

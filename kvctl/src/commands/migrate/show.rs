@@ -155,15 +155,22 @@ fn summary(plan: &PlanRecord) -> String {
 }
 
 fn signals_in_words(signals: &SignalsRecord) -> String {
-    format!(
-        "{}: {} nodes behind, {} partitions under-replicated, {} log entries to catch up, \
-         {:.1}% of requests misrouted, {} moves not verified, {} old replicas left",
-        if signals.pass { "passed" } else { "not passed yet" },
-        signals.nodes_behind,
-        signals.under_replicated,
-        signals.backlog,
-        f64::from(signals.misrouted_per_mille) / 10.0,
-        signals.unverified,
-        signals.copies_left,
-    )
+    if signals.pass {
+        return "passed".to_owned();
+    }
+    let counts = [
+        (signals.nodes_behind.into(), "node", "to use the new ring"),
+        (signals.under_replicated.into(), "partition", "to be fully replicated"),
+        (signals.backlog, "write", "to reach all replicas"),
+        (signals.unverified.into(), "move", "to be verified"),
+        (signals.copies_left.into(), "old replica", "to be deleted after the grace period"),
+    ];
+    let open = counts.into_iter().filter(|(count, ..)| *count > 0);
+    let mut open: Vec<String> =
+        open.map(|(count, noun, what)| format!("{} {what}", output::count(count, noun))).collect();
+    if signals.misrouted_per_mille > 0 {
+        let percent = f64::from(signals.misrouted_per_mille) / 10.0;
+        open.push(format!("clients to use the new ring ({percent:.1}% of requests are misrouted)"));
+    }
+    format!("waiting for {}", open.join(", "))
 }

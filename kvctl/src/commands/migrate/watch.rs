@@ -150,8 +150,12 @@ fn progress(plan: &PlanRecord) -> String {
             None => copied,
         });
     }
-    parts.push(format!("moves: {}", plan.stages()));
-    format!("{}{paused}: {}", plan.phase, parts.join("; "))
+    parts.push(format!("replicas: {}", plan.stages()));
+    let phase = match plan.phase {
+        PlanPhase::Published => "new ring published".to_owned(),
+        phase => phase.to_string(),
+    };
+    format!("{phase}{paused}; {}", parts.join("; "))
 }
 
 /// How long the old copies are kept.

@@ -35,11 +35,14 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
     };
     let PlanPreview { before, after, .. } = preview;
     let mut text = [
-        entry("base", &format!("epoch {}, digest {}", preview.base_epoch, preview.digest)),
+        entry(
+            "applies to",
+            &format!("ring epoch {}, plan digest {}", preview.base_epoch, preview.digest),
+        ),
         entry(
             "transfers",
             &format!(
-                "{} replicas to move (minimum {}), {} of keys and values",
+                "{} replicas to move (minimum {}), about {}",
                 preview.copies_moved,
                 preview.copies_moved_min,
                 bytes(preview.bytes_moved)

@@ -449,7 +449,7 @@ async fn a_grace_is_told_with_its_end_and_a_plan_that_gives_up_a_node_has_none()
     let century_ms = 3_153_600_000_000_u64;
     operator.post("/v1/admin/settings", json!({ "grace_ms": century_ms })).await;
     let want = "none; old replicas are kept until 2123-10-21T22:13:23Z (`kvctl migrate end-grace` \
-        deletes them, `kvctl migrate rollback` returns to the previous ring)";
+        deletes them, `kvctl migrate rollback` undoes the last plan)";
     assert_eq!(hint().await, json!(want).to_string());
     assert!(why().await["plan"]["command"].to_string().contains("rollback"), "{}", why().await);
 
