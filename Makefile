@@ -11,12 +11,13 @@ FAULTS := --features kvnode/faults,integration-tests/faults
 # Optimising these crates takes longer than their tests do without.
 unoptimised = $(foreach crate,$(1),--config profile.release.package.$(crate).opt-level=0)
 UNIT := --workspace $(FAULTS) --locked $(call unoptimised,kvnode archive loadgen studies kvctl bench) --lib --bin bench --test model
-# Most stories run the programs as they are released; only the node with deliberate faults is slower.
-STORIES := --workspace --features kvnode/faults --locked $(call unoptimised,kvnode integration-tests)
+# Most process tests run the programs as they are released; only the node with deliberate faults is slower.
+PROCESS := --workspace --features kvnode/faults --locked $(call unoptimised,kvnode integration-tests)
+CHECK := $(PROFILE) --workspace $(FAULTS) --locked --config scripts/check.toml
 DIR ?= ringkv-dev
 
-.PHONY: all run test setup build programs fmt-check clippy deny unit processes clients alerts docs dist audit
-.PHONY: long-runs cuts soak model mutants mutants-check schemathesis chaos bench capacity clean
+.PHONY: all run test check setup build programs fmt-check clippy deny unit processes clients alerts docs dist audit
+.PHONY: one-unit one-process long-runs cuts soak model mutants mutants-check schemathesis chaos bench capacity clean
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
 
@@ -29,6 +30,11 @@ run: setup programs
 ## make test: run everything that CI runs.
 test: setup fmt-check mutants-check clippy deny alerts unit processes clients
 
+## make check: check formatting and lints, and run the unit tests and a few seeds of the simulator.
+check: setup fmt-check
+	$(CARGO) clippy $(CHECK) --all-targets -- -D warnings
+	RINGKV_SIM_SEEDS=12 $(CARGO) test $(CHECK) --lib -- --quiet --test-threads 8 --skip simulation::tests::faults
+
 setup:
 	@scripts/setup
 
@@ -39,7 +45,7 @@ programs:
 
 # The programs last: the tests need them as they are released, beside the node with deliberate faults.
 build: setup
-	$(CARGO) build $(PROFILE) $(STORIES) --test it --bin kvnode-faults --example fake_node
+	$(CARGO) build $(PROFILE) $(PROCESS) --test process --bin kvnode-faults --example fake_node
 	$(CARGO) test $(PROFILE) $(UNIT) --no-run
 	$(MAKE) programs
 
@@ -59,13 +65,21 @@ deny: setup
 # Unit, property and simulator tests; the last in its own process, since it uses all cores.
 unit: build
 	$(CARGO) test $(PROFILE) $(UNIT)
-	$(CARGO) test $(PROFILE) $(STORIES) --doc
+	$(CARGO) test $(PROFILE) $(PROCESS) --doc
 
 # Real processes on loopback, few at a time: each test starts a cluster.
 processes: build
 	@scripts/setup chromium=chromium chromedriver=chromium-driver
 	KVNODE_PREVIOUS="$$(scripts/previous)" MOTO_SERVER="$$(scripts/moto)" \
-	  $(CARGO) test $(PROFILE) $(STORIES) --test it -- --test-threads 3
+	  $(CARGO) test $(PROFILE) $(PROCESS) --test process -- --test-threads 3 $(FILTER)
+
+## make one-unit NAME=...: run the unit and simulation tests whose names contain NAME.
+one-unit: setup
+	$(CARGO) test $(CHECK) --lib -- $(NAME)
+
+## make one-process NAME=...: run the process tests whose names contain NAME.
+one-process: FILTER = $(NAME)
+one-process: processes
 
 ## make clients: test the clients in other languages against local clusters.
 clients: setup programs
