@@ -95,13 +95,6 @@ impl FixedTable {
         &self.bucket_of
     }
 
-    /// The table for another number of buckets, all alike: those beyond it give all, the others only
-    /// what is above their new share.
-    #[must_use]
-    pub fn resized(&self, buckets: NonZeroU32) -> Self {
-        self.dealt_anew(&vec![Weight::ONE; buckets.get() as usize])
-    }
-
     /// The table for buckets of these weights, moving no more than the new shares ask for.
     #[must_use]
     pub fn dealt_anew(&self, weights: &[Weight]) -> Self {

@@ -57,6 +57,23 @@ pub(crate) enum Outcomes {
     Nothing,
 }
 
+impl Outcomes {
+    /// Through which index the entry's last truncation cuts the log.
+    pub fn truncation(&self) -> Option<LogIndex> {
+        match self {
+            Self::Partition(outcomes) => outcomes.iter().rev().find_map(|outcome| {
+                let WriteOutcome::Truncate(through) = outcome else { return None };
+                Some(*through)
+            }),
+            Self::Cluster(outcomes) => outcomes.iter().rev().find_map(|outcome| {
+                let ClusterOutcome::Truncate(through) = outcome else { return None };
+                Some(*through)
+            }),
+            Self::Changed | Self::Nothing => None,
+        }
+    }
+}
+
 impl<R> Proposals<R> {
     pub fn push(&mut self, proposal: Proposal<R>) {
         self.current.push_back(proposal);

@@ -125,32 +125,13 @@ impl Verifier {
     pub fn note_applied(&mut self, raft: &mut RaftGroup, index: LogIndex, outcomes: &Outcomes) {
         let Outcomes::Partition(outcomes) = outcomes else { return };
         for outcome in outcomes {
-            match *outcome {
-                WriteOutcome::Verify => {
-                    self.boundary = Some(Boundary { index, at_leisure: false });
-                }
-                WriteOutcome::Scrub => {
-                    self.boundary = Some(Boundary { index, at_leisure: true });
-                }
-                WriteOutcome::Compared { differ } => {
-                    let log = raft.raw.mut_store();
-                    log.record.compared = Comparison { at_ms: log.progress.state.clock_ms, differ };
-                    raft.record_dirty = true;
-                }
-                WriteOutcome::Put(_)
-                | WriteOutcome::Deleted(_)
-                | WriteOutcome::ConditionFailed(_)
-                | WriteOutcome::Truncate(_)
-                | WriteOutcome::Settled { .. }
-                | WriteOutcome::NotTaken(_)
-                | WriteOutcome::Expired
-                | WriteOutcome::Ticked
-                | WriteOutcome::EventsKept { .. }
-                | WriteOutcome::EventsForgotten
-                | WriteOutcome::Series(_)
-                | WriteOutcome::Restored(_)
-                | WriteOutcome::ReadOnly { .. }
-                | WriteOutcome::ReadOnlySet(_) => {}
+            if matches!(outcome, WriteOutcome::Verify | WriteOutcome::Scrub) {
+                self.boundary =
+                    Some(Boundary { index, at_leisure: *outcome == WriteOutcome::Scrub });
+            } else if let WriteOutcome::Compared { differ } = *outcome {
+                let log = raft.raw.mut_store();
+                log.record.compared = Comparison { at_ms: log.progress.state.clock_ms, differ };
+                raft.record_dirty = true;
             }
         }
     }

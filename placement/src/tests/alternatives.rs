@@ -85,12 +85,12 @@ fn a_fixed_table_moves_the_fewest_partitions() {
     let bits = PartitionBits::new(10).unwrap();
     let mut table = FixedTable::new(bits, buckets(1));
     for count in 2..60 {
-        let grown = table.resized(buckets(count));
+        let grown = table.dealt_anew(&vec![Weight::ONE; count as usize]);
         let moved = table.buckets().iter().zip(grown.buckets()).filter(|(a, b)| a != b);
         assert_eq!(moved.count(), 1024 / count as usize, "to {count} buckets");
         table = grown;
     }
-    let shrunk = table.resized(buckets(40));
+    let shrunk = table.dealt_anew(&[Weight::ONE; 40]);
     for (before, after) in table.buckets().iter().zip(shrunk.buckets()) {
         assert!(before == after || *before >= 40, "only the buckets that leave give");
     }

@@ -6,7 +6,6 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Snapshot};
 
 use super::Replica;
-use crate::cluster::ClusterOutcome;
 use crate::codec;
 use crate::event::Effect;
 use crate::group::change::ChangeContext;
@@ -17,7 +16,6 @@ use crate::group::snapshot::ClusterSnapshot;
 use crate::group::turn::Turn;
 use crate::group::{change, prefix};
 use crate::ids::{LogIndex, LogPosition, Term};
-use crate::partition::WriteOutcome;
 use crate::storage::{Store, StoreError, Unreadable, WriteOp};
 
 impl<R> Replica<R> {
@@ -77,7 +75,9 @@ impl<R> Replica<R> {
             progress.commit = progress.commit.max(position.index);
             self.raft.progress_dirty = true;
             self.proposer.proposals.resolve(position.index, position.term, &outcomes, turn);
-            self.truncate_if_decided(&outcomes, turn);
+            if let Some(through) = outcomes.truncation() {
+                self.raft.truncate_log(through, turn);
+            }
             if !self.raft.configuration().contains(self.raft.id) {
                 self.ended = !turn.faults.removed_replica_votes();
                 self.machine.committed.clear();
@@ -125,44 +125,6 @@ impl<R> Replica<R> {
             turn.learner_mail.release_group(node, self.raft.group, turn.effects);
         }
         Ok(Outcomes::Changed)
-    }
-
-    fn truncate_if_decided(&mut self, outcomes: &Outcomes, turn: &mut Turn<'_, R>) {
-        let through = match outcomes {
-            Outcomes::Partition(outcomes) => {
-                outcomes.iter().rev().find_map(|outcome| match outcome {
-                    WriteOutcome::Truncate(through) => Some(*through),
-                    WriteOutcome::Put(_)
-                    | WriteOutcome::Deleted(_)
-                    | WriteOutcome::ConditionFailed(_)
-                    | WriteOutcome::Verify
-                    | WriteOutcome::Scrub
-                    | WriteOutcome::Compared { .. }
-                    | WriteOutcome::Settled { .. }
-                    | WriteOutcome::NotTaken(_)
-                    | WriteOutcome::Expired
-                    | WriteOutcome::Ticked
-                    | WriteOutcome::EventsKept { .. }
-                    | WriteOutcome::EventsForgotten
-                    | WriteOutcome::Series(_)
-                    | WriteOutcome::Restored(_)
-                    | WriteOutcome::ReadOnly { .. }
-                    | WriteOutcome::ReadOnlySet(_) => None,
-                })
-            }
-            Outcomes::Cluster(outcomes) => {
-                outcomes.iter().rev().find_map(|outcome| match outcome {
-                    ClusterOutcome::Truncate(through) => Some(*through),
-                    ClusterOutcome::Done
-                    | ClusterOutcome::Refused(_)
-                    | ClusterOutcome::Planned(_) => None,
-                })
-            }
-            Outcomes::Changed | Outcomes::Nothing => None,
-        };
-        if let Some(through) = through {
-            self.raft.truncate_log(through, turn);
-        }
     }
 
     /// Puts a snapshot in place of everything this replica had.
