@@ -53,6 +53,7 @@ mod repaired;
 mod replaced;
 mod requests;
 mod restarts;
+mod restored_plans;
 mod returning;
 mod rivals;
 mod saturation;

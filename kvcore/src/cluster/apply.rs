@@ -11,8 +11,11 @@ use super::rate_limits;
 use super::recovery;
 use super::state::{ClusterState, Health, NodeRecord, Registration};
 use super::voters;
-use crate::ids::Revision;
+use crate::ids::{ReplicaId, Revision};
 use crate::level::Level;
+
+/// More replica IDs than a history that a restore has lost can have used.
+const LOST_REPLICAS_MAX: u64 = 1 << 24;
 
 /// Applies one command at `revision`, its index in group 0's log.
 ///
@@ -120,11 +123,18 @@ fn change_plans(
         ClusterCommand::RecoverPartitions(order) => {
             recovery::recover_in_order(state, revision, &order)
         }
+        ClusterCommand::Overtake => {
+            // Nodes may hold replicas and tombstones of the lost history, so its IDs are not used again.
+            if state.overtaken_at != state.revision {
+                state.next_replica = ReplicaId(state.next_replica.get() + LOST_REPLICAS_MAX);
+            }
+            state.overtaken_at = revision;
+            Ok(ClusterOutcome::Done)
+        }
         ClusterCommand::Register(_)
         | ClusterCommand::SetHealth(_)
         | ClusterCommand::Truncate { .. }
-        | ClusterCommand::Advance { .. }
-        | ClusterCommand::Overtake => Ok(ClusterOutcome::Done),
+        | ClusterCommand::Advance { .. } => Ok(ClusterOutcome::Done),
     }
 }
 

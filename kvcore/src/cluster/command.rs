@@ -151,7 +151,7 @@ pub enum ClusterCommand {
     RevokeAccessToken(AccessTokenId),
     /// As [`ClusterCommand::Recover`], with a record of what the recovery knew.
     RecoverPartitions(RecoveryOrder),
-    /// Raise the revision and change nothing else, so that this history overtakes a view from a lost one.
+    /// Raise the revision, so that this history replaces a view from a lost one.
     Overtake,
 }
 

@@ -140,6 +140,7 @@ pub fn found(founding: &Founding) -> Result<ClusterState, FoundingError> {
         maintenance: BTreeSet::new(),
         recoveries: Vec::new(),
         scrub_ordered_ms: 0,
+        overtaken_at: Revision(0),
         rate_limits: BTreeMap::new(),
         access_tokens: AccessTokens::default(),
     })

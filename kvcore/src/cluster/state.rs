@@ -124,6 +124,9 @@ pub struct ClusterState {
     /// Who may do what, where nodes have credentials.
     #[serde(with = "Since::<4>")]
     pub access_tokens: AccessTokens,
+    /// The revision at which group 0 last overtook a view from a lost history; 0 if never.
+    #[serde(with = "Since::<8>")]
+    pub overtaken_at: Revision,
 }
 
 /// How a node left the cluster.
@@ -394,6 +397,13 @@ pub fn check_successor(current: &ClusterState, next: &ClusterState) -> Result<bo
         Ordering::Less => return Ok(false),
         // What was decided here after the majority was given up holds nowhere else.
         Ordering::Greater => return next.check().map(|()| true),
+    }
+    // A view from before an overtake may be of a lost history, whose rings mean nothing here.
+    if next.overtaken_at > current.revision {
+        return next.check().map(|()| true);
+    }
+    if current.overtaken_at > next.revision {
+        return Ok(false);
     }
     let same_epoch_in_history = next.history.iter().find(|line| line.epoch == current.epoch());
     if let Some(line) = same_epoch_in_history

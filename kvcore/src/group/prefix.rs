@@ -2,7 +2,8 @@
 //!
 //! A new leader sends its [`Outline`] ahead of its first entry, so an election takes no longer. A replica that lacks
 //! the outline drops the leader's messages and asks for it. A replica whose log contradicts that of a leader with a
-//! majority is set aside: it keeps its data, and takes part in nothing until an operator replaces it.
+//! majority is set aside: it keeps its data, and takes part in nothing until an operator replaces it. An order to
+//! destroy a replica needs the same comparison.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use super::leadership::Leadership;
 use super::raft_group::RaftGroup;
 use super::turn::Turn;
+use crate::configuration::Member;
 use crate::event::Effect;
 use crate::ids::{LogIndex, ReplicaId, Term};
 use crate::level::Level;
@@ -29,7 +31,7 @@ const DISPUTE: Duration = Duration::from_secs(10);
 /// What a replica knows of the logs of its leaders.
 #[derive(Debug, Default)]
 pub(crate) struct Prefix {
-    matched: Vec<(ReplicaId, Term)>,
+    matched: Vec<(Member, Term)>,
     /// Leaders whose logs contradict this one, and when that was last seen.
     disputed: BTreeMap<ReplicaId, Time>,
     /// The leader that was last asked for its outline, and when.
@@ -39,15 +41,24 @@ pub(crate) struct Prefix {
 }
 
 impl Prefix {
-    fn note_match(&mut self, leader: ReplicaId, term: Term) {
+    fn note_match(&mut self, leader: Member, term: Term) {
         if self.matched.len() == MATCHED_MAX {
             self.matched.remove(0);
         }
         self.matched.push((leader, term));
     }
-}
 
-impl Prefix {
+    /// Whether this log may be replaced or deleted on the word of a leader that it was not compared with.
+    fn is_exempt<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> bool {
+        let is_empty = raft.log().last() == LogIndex(0);
+        is_empty || turn.level < Level::EIGHTH || turn.faults.logs_not_compared()
+    }
+
+    /// Whether this log is known not to contradict that of a leader on this node.
+    pub fn agrees_with<R>(&self, raft: &RaftGroup, node: NodeId, turn: &Turn<'_, R>) -> bool {
+        Self::is_exempt(raft, turn) || self.matched.iter().any(|(leader, _)| leader.node == node)
+    }
+
     /// Whether a leader's log has contradicted this one lately, and neither was set aside.
     pub fn is_disputed(&self) -> bool {
         !self.disputed.is_empty()
@@ -67,6 +78,7 @@ impl Prefix {
         turn: &mut Turn<'_, R>,
     ) -> bool {
         let (sender, term) = (ReplicaId(message.from), Term(message.term));
+        let leader = Member { replica: sender, node: from };
         let is_empty = raft.log().last() == LogIndex(0);
         match message.get_msg_type() {
             _ if raft.is_set_aside() => false,
@@ -78,10 +90,10 @@ impl Prefix {
             | MessageType::MsgHeartbeat
             | MessageType::MsgSnapshot
             | MessageType::MsgTimeoutNow
-                if !self.matched.contains(&(sender, term)) =>
+                if !self.matched.contains(&(leader, term)) =>
             {
-                if is_empty || turn.level < Level::EIGHTH || turn.faults.logs_not_compared() {
-                    self.note_match(sender, term);
+                if Self::is_exempt(raft, turn) {
+                    self.note_match(leader, term);
                     return true;
                 }
                 let is_recent = |(of, at)| of == sender && turn.now.since(at) < turn.settings.tick;
@@ -156,7 +168,7 @@ impl Prefix {
         &mut self,
         raft: &RaftGroup,
         leadership: &Leadership<R>,
-        leader: ReplicaId,
+        leader: Member,
         theirs: &Outline,
         turn: &Turn<'_, R>,
     ) -> bool {
@@ -167,7 +179,7 @@ impl Prefix {
         }
         if turn.faults.logs_not_compared() || !outline(raft).contradicts(theirs) {
             self.note_match(leader, theirs.term);
-            self.disputed.remove(&leader);
+            self.disputed.remove(&leader.replica);
             return false;
         }
         // A leader without a majority may itself be the one that differs.
@@ -176,17 +188,15 @@ impl Prefix {
             self.disputed.clear();
             return true;
         }
-        if raft.configuration().contains(leader) {
-            self.disputed.insert(leader, turn.now);
+        if raft.configuration().contains(leader.replica) {
+            self.disputed.insert(leader.replica, turn.now);
         }
         false
     }
 
     /// Another process of a node was admitted. It may have another log, so nothing of the last one holds.
     pub fn peer_replaced(&mut self, raft: &mut RaftGroup, node: NodeId) {
-        let mut matched = std::mem::take(&mut self.matched);
-        matched.retain(|(leader, _)| raft.node_of(*leader).is_some_and(|of| of != node));
-        self.matched = matched;
+        self.matched.retain(|(leader, _)| leader.node != node);
         if raft.leader_node() == Some(node) && !raft.is_leader() {
             raft.raw.raft.leader_id = INVALID_ID;
         }

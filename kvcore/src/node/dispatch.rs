@@ -7,6 +7,7 @@ use super::disk::DiskWatch;
 use super::host::Host;
 use super::link::Change;
 use super::shard::Shard;
+use crate::configuration::Member;
 use crate::event::{Effect, Event, Refusal, Reply};
 use crate::group::{Replica, Turn, Work};
 use crate::ids::{GroupId, SyncId};
@@ -249,7 +250,7 @@ impl<R> Parts<R> {
                     && replica.raft.id == to
                     && replica.raft.may_speak_for(from, leader)
                 {
-                    replica.compare_logs(leader, &outline, turn);
+                    replica.compare_logs(Member { replica: leader, node: from }, &outline, turn);
                 }
             }
             PeerMessage::Heartbeat(heartbeat) => self.control.heartbeat(from, heartbeat, turn),

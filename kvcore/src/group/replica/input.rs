@@ -5,6 +5,7 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, INVALID_INDEX};
 
 use super::Replica;
+use crate::configuration::Member;
 use crate::event::Effect;
 use crate::group::freshness::Beat;
 use crate::group::snapshot::Offered;
@@ -113,7 +114,7 @@ impl<R> Replica<R> {
     }
 
     /// Compares this log with a leader's, and sets the replica aside if they contradict each other.
-    pub fn compare_logs(&mut self, leader: ReplicaId, theirs: &Outline, turn: &mut Turn<'_, R>) {
+    pub fn compare_logs(&mut self, leader: Member, theirs: &Outline, turn: &mut Turn<'_, R>) {
         if !self.prefix.outline_arrived(&self.raft, &self.leadership, leader, theirs, turn) {
             return;
         }

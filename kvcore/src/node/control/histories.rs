@@ -144,9 +144,14 @@ impl<R> Control<R> {
             return;
         };
         let heard = state.nodes.keys().filter(|node| self.host.peers.is_fit(**node, turn.now));
-        let heard = heard.filter_map(|node| Some(self.host.peers.last_heartbeat(*node)?.revision));
-        let mut revisions = heard.chain([self.host.view_revision()]);
-        if revisions.any(|revision| revision > state.revision && state.is_same_era(revision)) {
+        let heard = heard.filter_map(|node| self.host.peers.last_heartbeat(*node));
+        let own = self.host.view.iter().map(|view| (view.revision, view.epoch()));
+        let is_lost = |(revision, epoch)| {
+            state.is_same_era(revision)
+                && revision >= state.overtaken_at
+                && (revision > state.revision || epoch > state.epoch())
+        };
+        if heard.map(|it| (it.revision, it.epoch)).chain(own).any(is_lost) {
             self.propose(ClusterCommand::Overtake, turn);
         }
     }

@@ -14,8 +14,9 @@ use crate::cluster::{ClusterState, is_comparison_wanted};
 use crate::configuration::Member;
 use crate::event::Effect;
 use crate::faults::Hold;
-use crate::group::{Birth, ConfigurationChange, RANK_MAX, Turn};
+use crate::group::{Birth, ConfigurationChange, RANK_MAX, Replica, Turn};
 use crate::ids::{GroupId, LogIndex, ReplicaId};
+use crate::level::Level;
 use crate::message::{GroupReport, PeerMessage};
 use crate::settings::Settings;
 use crate::time::Time;
@@ -263,6 +264,9 @@ impl<R> Host<R> {
                 self.replica_destroyed(group, replica);
             }
         } else {
+            if let Some(leader) = self.replicas.get(group).filter(|_| turn.level >= Level::EIGHTH) {
+                leader.outline_requested(node, replica, turn);
+            }
             let message = PeerMessage::Destroy { group, replica, index };
             turn.effects.push(Effect::Send { to: node, message });
         }
@@ -322,8 +326,15 @@ impl<R> Host<R> {
         replica: ReplicaId,
         turn: &mut Turn<'_, R>,
     ) {
+        // After a restore from disk snapshots, the replica may have writes that its group has lost.
+        let is_unchecked = |here: &Replica<R>| {
+            here.raft.id == replica
+                && !self.is_given_up(here)
+                && !here.prefix.agrees_with(&here.raft, from, turn)
+        };
         // Whoever is right here will be told again: the order is repeated until it was carried out.
         if self.view.as_ref().is_some_and(|view| view.has_place(group, replica))
+            || self.replicas.get(group).is_some_and(is_unchecked)
             || !self.bar_replica(group, replica, turn)
         {
             return;

@@ -1,0 +1,94 @@
+//! A cluster is restored from disk snapshots that were taken during a plan.
+
+use std::path::Path;
+
+use anyhow::ensure;
+use integration_tests::cluster::{Cluster, READY_DEADLINE};
+use integration_tests::plans::{PLAN_DEADLINE, finish, kvctl_ok, serve, wait_check, wait_plan};
+use kvapi::{MoveRecord, MoveStage};
+
+use crate::histories::{KEYS, count, fill, start};
+use crate::identities::{wait_alarm, wait_values};
+use crate::offline_backup::{backup, restored};
+
+/// Three nodes with the value `old`, and a fourth beside n1.
+async fn with_a_spare() -> anyhow::Result<Cluster> {
+    let mut cluster = start(3, 4).await?;
+    fill(&cluster, "old").await?;
+    cluster.add_spare("z1").await?;
+    kvctl_ok(&cluster, &["join", "n4"]).await?;
+    kvctl_ok(&cluster, &["drain", "n1"]).await?;
+    Ok(cluster)
+}
+
+/// Takes snapshots of nodes that know everything so far to be committed.
+async fn snapshot(cluster: &Cluster, nodes: &[usize], to: &Path) -> anyhow::Result<()> {
+    kvctl_ok(cluster, &["scrub"]).await?;
+    nodes.iter().try_for_each(|it| cluster.node(*it).snapshot(&to.join(it.to_string())))
+}
+
+fn restore(cluster: &Cluster, from: &Path) -> anyhow::Result<()> {
+    for (index, node) in cluster.nodes().iter().enumerate() {
+        node.kill()?;
+        node.wipe()?;
+        std::fs::rename(from.join(index.to_string()), &node.data_dir)?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_end_of_a_grace_period_deletes_no_write_that_only_the_drained_node_has()
+-> anyhow::Result<()> {
+    let (cluster, snapshots) = (with_a_spare().await?, tempfile::tempdir()?);
+    serve(&cluster, 0).await?;
+    snapshot(&cluster, &[1, 2, 3], snapshots.path()).await?;
+    fill(&cluster, "lost").await?;
+    snapshot(&cluster, &[0], snapshots.path()).await?;
+    restore(&cluster, snapshots.path())?;
+
+    (1..4).try_for_each(|it| cluster.node(it).start())?;
+    wait_values(&[cluster.node(1)], "old").await?;
+    kvctl_ok(&cluster, &["migrate", "end-grace", "--yes"]).await?;
+    let is_retiring = |it: &MoveRecord| it.step == Some(MoveStage::Retiring);
+    wait_plan(&cluster, "moves that wait for n1", 0, PLAN_DEADLINE, |plan| {
+        plan.moves.iter().all(is_retiring)
+    })
+    .await?;
+    // The groups remove n1 meanwhile, and no longer send it entries.
+    fill(&cluster, "new").await?;
+    cluster.node(0).start()?;
+    wait_alarm(&cluster, 1, "history-differs", "partitions 0, 1, 2, 3").await?;
+
+    cluster.node(0).kill()?;
+    let restored = restored(&backup(&[cluster.node(0).data_dir.clone()], &[])?).await?;
+    ensure!(count(&restored, "lost").await? == KEYS);
+    cluster.node(0).start()?;
+    wait_alarm(&cluster, 1, "history-differs", "kvctl scrub --repair n1").await?;
+    kvctl_ok(&cluster, &["scrub", "--repair", "n1", "--yes"]).await?;
+    ensure!(cluster.node(0).ended(PLAN_DEADLINE).await?.success());
+    wait_check(&cluster, PLAN_DEADLINE).await?;
+    cluster.finish().and(restored.finish())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_ring_that_only_a_later_snapshot_has_gives_way_to_the_majoritys() -> anyhow::Result<()> {
+    let (cluster, snapshots) = (with_a_spare().await?, tempfile::tempdir()?);
+    snapshot(&cluster, &[0, 1, 2], snapshots.path()).await?;
+    serve(&cluster, 0).await?;
+    snapshot(&cluster, &[3], snapshots.path()).await?;
+    restore(&cluster, snapshots.path())?;
+
+    (0..3).try_for_each(|it| cluster.node(it).start())?;
+    wait_values(&[cluster.node(0)], "old").await?;
+    cluster.node(3).start()?;
+    wait_alarm(&cluster, 0, "history-differs", "kvctl scrub --repair n4").await?;
+    kvctl_ok(&cluster, &["scrub", "--repair", "n4", "--yes"]).await?;
+    wait_check(&cluster, READY_DEADLINE).await?;
+
+    // The same plan runs again.
+    serve(&cluster, 0).await?;
+    finish(&cluster, 0).await?;
+    ensure!(cluster.node(0).ended(PLAN_DEADLINE).await?.success());
+    wait_values(&[cluster.node(3)], "old").await?;
+    cluster.finish()
+}
