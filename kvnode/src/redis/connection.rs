@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 use super::errors::{STRANGER, no_room, of_refusal};
 use super::keys::Keys;
-use super::serve::HttpServer;
+use super::serve::RedisServer;
 use super::session::Session;
 use super::slots::Place;
 use crate::frontend::accept::raised;
@@ -61,7 +61,7 @@ impl From<io::Error> for End {
 
 /// A connection.
 pub struct Connection {
-    face: Arc<HttpServer>,
+    face: Arc<RedisServer>,
     place: Arc<Place>,
     stream: Stream,
     session: Session,
@@ -82,7 +82,12 @@ pub struct Connection {
 
 impl Connection {
     /// A connection that came in this way.
-    pub fn new(face: Arc<HttpServer>, place: Arc<Place>, stream: Stream, session: Session) -> Self {
+    pub fn new(
+        face: Arc<RedisServer>,
+        place: Arc<Place>,
+        stream: Stream,
+        session: Session,
+    ) -> Self {
         let value_bytes_max = face.frontend.limits().value_bytes_max;
         let limits = ParserLimits {
             argument_bytes_max: value_bytes_max.max(BESIDE_VALUE_BYTES),

@@ -32,7 +32,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(300);
 
 /// What the connections of Redis clients share.
 #[derive(Debug)]
-pub struct HttpServer {
+pub struct RedisServer {
     /// What they share with those of HTTP clients.
     pub frontend: Arc<Frontend>,
     /// Where listings go on.
@@ -46,7 +46,7 @@ pub struct HttpServer {
     open: Gauge,
 }
 
-impl HttpServer {
+impl RedisServer {
     fn new(frontend: Arc<Frontend>, port: u16) -> Self {
         let answered =
             |result: &'static str| counter!("ringkv_redis_commands_total", "result" => result);
@@ -91,7 +91,7 @@ impl HttpServer {
 /// Returns when no connection is left.
 pub async fn serve(listener: TcpListener, frontend: Arc<Frontend>, stop: watch::Receiver<bool>) {
     let port = listener.local_addr().map_or(0, |address| address.port());
-    let face = Arc::new(HttpServer::new(frontend, port));
+    let face = Arc::new(RedisServer::new(frontend, port));
     let most = face.frontend.limits().connections_max;
     let accepts = LogOnce::default();
     let mut tasks = JoinSet::new();
@@ -133,7 +133,7 @@ pub async fn serve(listener: TcpListener, frontend: Arc<Frontend>, stop: watch::
 
 async fn connection(
     stream: TcpStream,
-    face: Arc<HttpServer>,
+    face: Arc<RedisServer>,
     place: Arc<Place>,
     closing: watch::Receiver<bool>,
 ) {

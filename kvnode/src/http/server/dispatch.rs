@@ -6,7 +6,6 @@
 //! problems, adds what all answers carry, and counts them.
 
 use std::net::SocketAddr;
-use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -35,7 +34,6 @@ use crate::frontend::rejection::{Refusal, of_body, refuse};
 use crate::http::admin::ui;
 use crate::http::kv::{keys, ring};
 use crate::observability::metrics::Operation;
-use crate::service::AdminService;
 use crate::tls::Entrance;
 
 /// How a request came to the node: on which connection.

@@ -4,21 +4,24 @@ use thiserror::Error;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 
 /// Names of modules in earlier releases, which the setting still takes.
-const ALIASES: [(&str, &str); 15] = [
+const ALIASES: [(&str, &str); 18] = [
     ("alarms", "observability::alarms"),
     ("copy", "snapshot"),
     ("copy::receive", "snapshot::receive"),
     ("copy::serve", "snapshot::serve"),
     ("founding", "control::bootstrap"),
+    ("http", "frontend"),
     ("http::audit", "http::server::audit"),
     ("http::batch", "http::kv::batch"),
     ("http::keys", "http::kv::keys"),
+    ("http::serve", "frontend::accept"),
     ("http::serve", "http::server::connections"),
     ("http::slow", "http::server::slow"),
     ("registration", "control::registration"),
     ("repairer", "control::eviction"),
     ("router", "replica"),
     ("router::local", "replica::store"),
+    ("threads", "runtime::threads"),
     ("view_keeper", "control::view_refresh"),
 ];
 
