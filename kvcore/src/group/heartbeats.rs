@@ -1,9 +1,9 @@
-//! Heartbeats of groups at rest, gathered into one message for each node.
+//! Heartbeats of groups at rest, batched into one message for each node.
 //!
-//! A group is at rest while its leader has nothing that a follower lacks and nobody waits for a round. All that its
-//! heartbeats do then is to keep elections away and to say how new the followers are. With thousands of groups that
-//! is most of what an idle node does, so raft-rs is passed by: what it would do with such a heartbeat and its answer
-//! is done here. Whatever is not as expected on arrival is handed to raft-rs as the message that it stands for.
+//! A group is at rest while no follower lacks an entry and no read waits for a round. Its heartbeats then only prevent
+//! elections and track the followers' staleness. With thousands of groups they are most of an idle node's work, so
+//! `replica/tick.rs` handles them and their responses without raft-rs. An unexpected heartbeat or response is passed to
+//! raft-rs as the message that it stands for.
 
 use std::collections::BTreeMap;
 

@@ -1,10 +1,9 @@
-//! Who may lead, vote, serve and hold a lease; and how leadership is handed on.
+//! When a replica may vote, campaign or hold a lease, and how leadership is transferred.
 //!
-//! The promise behind a lease: a follower that heard from its leader at time t neither votes nor
-//! campaigns before t + `Settings::vote_refusal`, on its own clock, whatever its ticks say; a
-//! restarted node, which remembers no t, waits one election timeout from its start. The one message
-//! that breaks the promise on purpose is an order to campaign, and a leader that has started a
-//! transfer has no lease until the term changes.
+//! A lease rests on a promise. A follower that heard from its leader at time t neither votes nor campaigns before t +
+//! `Settings::vote_refusal`, by its own clock and regardless of its ticks. A restarted node does not remember t, so it
+//! waits one election timeout from its start. Only a request to campaign breaks the promise on purpose, so a leader
+//! that has started a transfer has no lease until the term changes.
 
 use raft::CAMPAIGN_TRANSFER;
 use std::hash::Hasher;

@@ -1,4 +1,4 @@
-//! Carries out a bootstrap that [`kvcore::decisions::bootstrap`] decides.
+//! Runs a cluster bootstrap. The decisions are in [`kvcore::decisions::bootstrap`].
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
-//! Carries out the automatic evictions that [`kvcore::decisions::eviction`] decides, on group 0's leader.
+//! Evicts nodes automatically, on group 0's leader. The decisions are in [`kvcore::decisions::eviction`].
 //!
-//! The plan is made like an operator's, under the same rules. Where they forbid it nothing changes, and an alarm says
-//! what is missing.
+//! An eviction plan follows the same rules as an operator's plan. If the rules reject it, nothing changes and an alarm
+//! reports the reason.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,6 @@
-//! Changes the cluster: operators' commands and automatic work. The safety decisions are in [`kvcore::decisions`].
+//! The control plane: operator commands, bootstrap, eviction and recovery.
+//!
+//! The safety decisions are in [`kvcore::decisions`].
 
 pub mod bootstrap;
 pub mod commands;

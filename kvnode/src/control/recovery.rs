@@ -1,4 +1,4 @@
-//! Carries out a recovery that [`kvcore::decisions::recovery`] decides.
+//! Recovers groups that have lost their majority. The decisions are in [`kvcore::decisions::recovery`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

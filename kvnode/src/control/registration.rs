@@ -1,4 +1,4 @@
-//! Entering the directory: a new node asks its seeds, a member tells the cluster what changed.
+//! Node registration: a new node registers through its seeds, and a member reports changes to its registration.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

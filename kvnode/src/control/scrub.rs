@@ -1,6 +1,6 @@
-//! Comparing all copies on order, and replacing those that an operator calls wrong.
+//! Scrub commands: compare all replicas, and replace the replicas that an operator names.
 //!
-//! Which copy is right is never decided here: most of them may be wrong.
+//! This module never decides which replica is correct, because the majority may be wrong.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

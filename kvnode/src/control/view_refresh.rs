@@ -1,7 +1,7 @@
-//! Keeping the view new: asking group 0 whether it is, and fetching one that others work under.
+//! Refreshes the view: checks with group 0 that it is current, and fetches a newer view that a peer uses.
 //!
-//! Cores push views and ask for them as well. This task is for what they do not see: an epoch in the
-//! header of a frame, and the age of a view that nobody changes.
+//! Cores also push and request views. This task covers what a core does not see: the epoch in a frame header, and the
+//! age of a view that has not changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

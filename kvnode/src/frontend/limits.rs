@@ -1,4 +1,4 @@
-//! Limits of the HTTP face.
+//! Size, count and time limits of the frontends.
 
 use std::time::Duration;
 

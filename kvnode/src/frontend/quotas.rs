@@ -1,4 +1,4 @@
-//! What a node has for the requests of its clients, memory above all, and how much of it one client may use.
+//! Quotas for client requests, mainly of memory: the node's total, and each client's share.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

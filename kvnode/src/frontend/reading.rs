@@ -1,4 +1,4 @@
-//! Time limits for a request that arrives piece by piece.
+//! Timeouts for reading a request that arrives in pieces.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! The problem codes of errors that both frontends can meet.
+//! Rejected requests: the problem codes of the errors that both frontends return.
 
 use std::ops::Deref;
 

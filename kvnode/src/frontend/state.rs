@@ -1,4 +1,4 @@
-//! The state that the requests of both frontends share.
+//! The state that both frontends share.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

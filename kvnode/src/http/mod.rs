@@ -1,13 +1,13 @@
-//! The HTTP frontend: parses each request once, calls the [service](crate::service), and formats the result.
+//! The HTTP frontend: parses each request once, calls the [service](crate::service), and formats the response.
 //!
-//! Each connection hands its requests to the [`HttpServer`]. Requests for one key are recognised by their raw path, and
+//! Each connection passes its requests to the [`HttpServer`]. Single-key requests are recognised by their raw path, and
 //! all others by `server::routes`.
 //!
 //! Invariants:
-//! - a key is the bytes that stand in the path, escapes decoded, and nothing else done to them;
-//! - a refused or broken request has changed nothing, and its answer says so;
-//! - who may not send a request is refused before its body is read;
-//! - what the contract has and this version does not is refused, never ignored;
+//! - a key is the percent-decoded bytes of the path, with no other normalisation;
+//! - a rejected or malformed request has changed nothing, and its response says so;
+//! - an unauthorised request is rejected before its body is read;
+//! - a part of the API that this version does not support is rejected, never ignored;
 //! - every queue, body, header, wait and connection has a limit.
 
 pub mod admin;

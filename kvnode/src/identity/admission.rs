@@ -1,7 +1,7 @@
-//! Which incarnation of each peer this node talks to, and whether it may run itself.
+//! Which incarnation of each peer this node admits, and whether this node may run.
 //!
 //! `kvcore::identity` decides. This module keeps the records, closes connections and raises alarms. The exchange on a
-//! new connection is in `transport/meeting.rs`.
+//! new connection is in `transport/admission.rs`.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,4 @@
-//! A running node, as faces see it.
+//! Implements the traits of [`crate::service`] for a running node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

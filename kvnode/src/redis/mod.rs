@@ -1,12 +1,12 @@
-//! The Redis face of a node: clients of Redis read and write the same keys as those of HTTP.
+//! The Redis frontend: Redis clients read and write the same keys as HTTP clients.
 //!
-//! `kvredis` reads requests and says what their commands do to which keys; here are the connections, and the way to the
-//! [service](crate::service). Who may do what, and what one client may use, is decided by the code that HTTP has.
+//! `kvredis` parses requests and defines what their commands do to which keys. This module has the connections, and
+//! calls the [service](crate::service). Tokens and quotas are checked in [`crate::frontend`].
 //!
 //! Invariants:
-//! - the commands of a connection are executed one after another, as in Redis: others never see a later one first;
-//! - a write is sent again only if it has not taken effect for certain;
-//! - an unknown outcome is an error and not a closed connection, after which clients repeat what they sent.
+//! - the commands of a connection run in order, as in Redis: no client sees a later command's effect first;
+//! - a write is retried only if it has certainly not taken effect;
+//! - an unknown outcome returns an error and keeps the connection open, because clients resend after a disconnect.
 
 mod connection;
 mod cursors;

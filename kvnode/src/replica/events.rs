@@ -1,4 +1,6 @@
-//! Reads the events of watched partitions. Any replica that keeps up serves them; the leader has them kept.
+//! Reads the events of watched partitions from a local replica.
+//!
+//! Any replica that is up to date serves events. The leader proposes that they are retained.
 
 use std::time::{Duration, Instant};
 

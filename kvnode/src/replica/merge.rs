@@ -1,4 +1,4 @@
-//! One list in key order, out of several that each are in key order.
+//! Merges sorted scan results into one list in key order.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};

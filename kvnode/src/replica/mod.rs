@@ -1,4 +1,4 @@
-//! Serves requests from the replicas on this node. Whether a request belongs here is for the [router](crate::router).
+//! Serves requests from the replicas on this node. The [router](crate::router) decides which node serves a request.
 
 mod events;
 mod follower_reads;

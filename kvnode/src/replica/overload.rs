@@ -1,5 +1,7 @@
-//! Which commands may enter the core: those that it can write in time, by the bytes that they lead to. A command of a few
-//! bytes may have a value of a megabyte written anew.
+//! Admission control: rejects a command as overloaded if the core cannot write it in time.
+//!
+//! A command is measured by the bytes that it causes to be written. A command of a few bytes may rewrite a value of a
+//! megabyte.
 
 use std::sync::atomic::Ordering;
 use std::time::Instant;

@@ -1,5 +1,4 @@
-//! What this node lists of the partitions that it leads: one point of the store for all of them, read under their
-//! leases.
+//! Scans the replicas that this node leads, at one read point of the store and under their leases.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

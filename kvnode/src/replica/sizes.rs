@@ -1,4 +1,4 @@
-//! Limits on the parts of a request, checked where it enters a node from whichever side.
+//! Size limits of a request, checked whether it comes from a client or from another node.
 
 use kvcore::partition::{Action, Command, Limits, Once, Restored, Write};
 use placement::share_tag;

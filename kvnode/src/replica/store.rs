@@ -1,8 +1,7 @@
-//! Executing requests on this node: what it leads is written and read, everything else refused.
+//! Executes reads and writes on this node's replicas, and rejects requests that need another node.
 //!
-//! A linearizable read under the leader's lease needs no other thread: the lease is looked at when
-//! the read arrives and again after the value was read. Where the lease does not hold, the core
-//! confirms the read first.
+//! A linearizable read under the leader's lease needs no other thread. The lease is checked when the read arrives, and
+//! again after the value is read. Without a valid lease, the core confirms the read first.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

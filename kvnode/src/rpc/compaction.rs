@@ -1,5 +1,6 @@
-//! Compactions that an operator requests, as nodes exchange them. The store runs them; nothing is replicated, and a
-//! restart forgets them.
+//! Requests and responses for the compactions that an operator starts.
+//!
+//! The store runs these compactions. They are not replicated, and a restart forgets them.
 
 use serde::{Deserialize, Serialize};
 use storage::{CompactionProgress, Database};

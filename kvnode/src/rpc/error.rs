@@ -1,4 +1,4 @@
-//! Why a request was not served, and what became of it.
+//! Request errors: why a request failed, and whether it took effect.
 
 use kvcore::partition::Limits;
 use placement::{Epoch, NodeId, PartitionId};

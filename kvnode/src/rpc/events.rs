@@ -1,4 +1,4 @@
-//! How nodes ask each other what happened in partitions that somebody watches.
+//! Requests and responses for the events of watched partitions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! How nodes ask each other for lists of keys.
+//! Requests and responses for key scans.
 
 use bytes::Bytes;
 use placement::{NodeId, PartitionId};

@@ -1,7 +1,7 @@
-//! What nodes ask of each other and answer, beside the messages of their cores.
+//! The requests and responses between nodes, apart from the messages of their cores.
 //!
-//! Both enums are stored on the wire by position: new kinds are added at the end. A node that does
-//! not know a kind refuses that one request as malformed and goes on.
+//! Both enums are encoded by position, so add new variants at the end. A node that does not know a variant rejects that
+//! request as malformed and continues.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Where the time of a slow write went, on the node that executed it.
+//! The timings of a slow write, measured on the node that executed it.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! How much of the node copies may use: set from the view, read by whatever copies.
+//! The limits on snapshot transfers, which are set from the view.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};

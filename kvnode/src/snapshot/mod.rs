@@ -1,10 +1,8 @@
-//! Copies of partitions between nodes: taking them, serving them, and how much of the node they may
-//! use for that.
+//! Snapshot transfers between nodes: receiving, serving and their resource limits.
 //!
-//! The taker pulls: it asks for a few chunks ahead and holds no more than those in memory. Bytes per
-//! second are limited in both directions, and the number of copies at a time; both may be changed
-//! while copies run. What touches the disk runs on threads of its own, at low priority. Whoever waits
-//! for its budget says so, and is not taken for somebody who has stalled.
+//! The receiver pulls: it requests a few chunks ahead and holds only those in memory. The rate in each direction and
+//! the number of concurrent transfers are limited, and both limits can change during a transfer. Disk work runs on
+//! dedicated low-priority threads. A transfer that waits for its budget reports that, so it does not count as stalled.
 
 mod limits;
 mod receive;

@@ -1,7 +1,7 @@
-//! Taking snapshots from other nodes.
+//! Receives snapshots from other nodes.
 //!
-//! A broken connection costs the chunks that were on it; a source that stays away for too long ends
-//! the attempt, and the core says what comes next. What was taken until then is kept.
+//! A broken connection loses only the chunks in flight. If the source is unreachable for too long, the attempt ends and
+//! the core decides what happens next. The chunks received so far are kept.
 
 use std::collections::HashMap;
 use std::io;

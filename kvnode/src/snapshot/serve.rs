@@ -1,4 +1,4 @@
-//! Giving chunks of this node's snapshots to others.
+//! Serves chunks of this node's snapshots to other nodes.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,4 +1,4 @@
-//! Rates as ratios over made-up times, and budgets that change under those who wait for them.
+//! Tests of transfer rates in simulated time, and of budgets that change while transfers wait.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
-//! Bytes per second, in one direction.
+//! Limits the rate of snapshot transfers in one direction.
 //!
-//! A bucket of our own: `governor` fixes its rate when it is made and knows no rate of zero, and
-//! here the rate changes, to zero and back, while somebody waits.
+//! The token bucket is our own, because `governor` fixes its rate at construction and has no rate of zero. Here the
+//! rate changes, to zero and back, while a transfer waits.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};

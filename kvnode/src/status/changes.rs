@@ -1,5 +1,7 @@
-//! The task that tells the cluster's life: it looks at what the node knows, and writes a line where
-//! something changed since it last looked. Nothing waits for it, and nothing reports to it.
+//! The task that logs changes of the cluster's state.
+//!
+//! It polls what the node knows and logs what differs from the previous poll. Nothing waits for this task or reports to
+//! it.
 
 mod cluster;
 mod disk;

@@ -1,4 +1,4 @@
-//! The plan for staged changes, and the rule that only what fits on the disks is one.
+//! Computes the plan for staged changes, and rejects a plan that does not fit on the disks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,6 @@
-//! The cluster in numbers that an operator can be paged on, as this node sees it: nobody else is asked, so
-//! a scrape costs little, and a node that is cut off says so.
+//! Cluster gauges for alerting, as this node sees the cluster.
+//!
+//! A scrape queries no other node, so it is cheap, and an isolated node reports its isolation.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! The state of the cluster as operators and clients see it: the API's documents, hints and status pages.
+//! Cluster status for operators and clients: API responses, hints and status pages.
 //!
-//! Wire types and the core's types are distinct; they meet here and nowhere else.
+//! The API's types are distinct from the core's types. This module converts the core's state to the API's types.
 
 pub(crate) mod changes;
 pub(crate) mod draft;

@@ -1,4 +1,4 @@
-//! Making reports of this node, and asking others for theirs.
+//! Builds this node's report, and requests the reports of other nodes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,4 +1,4 @@
-//! What nodes report of themselves, in the words of the API, and the alarms of the whole cluster.
+//! Converts node reports to API responses, and collects the alarms of the whole cluster.
 
 use std::collections::BTreeMap;
 

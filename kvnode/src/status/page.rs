@@ -1,5 +1,6 @@
-//! The cluster as the page under `/ui/` shows it. Most of it is taken from the API's own answers, so that the page says what
-//! `kvctl` says.
+//! The cluster description for the web UI under `/ui/`.
+//!
+//! Most of it is taken from API responses, so that the page agrees with `kvctl`.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! How much partitions hold and how much they are asked for, for operators and for Prometheus.
+//! The size and request rate of partitions, for operators and for Prometheus.
 
 use std::fmt::Write as _;
 

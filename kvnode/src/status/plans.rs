@@ -1,4 +1,4 @@
-//! Plans and moves in the words of the API, with nodes by their names.
+//! Converts plans and moves to API responses, with node names for node IDs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;

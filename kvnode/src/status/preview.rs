@@ -1,5 +1,4 @@
-//! What staged changes would lead to, in the words of the API: the plan, what it takes of disks and time, and
-//! what may fail meanwhile.
+//! The preview of staged changes: the plan, its disk space and duration, and what may fail while it runs.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
-//! The state of the cluster in three sentences: what is unavailable, what the next loss would stop, and
-//! what to do. The first two are counted over replicas that live, never over what was configured.
+//! The cluster's health in three sentences: what is unavailable, what the next failure would stop, and what to do.
+//!
+//! The first two count live replicas, never configured replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Names in sentences.
+//! Formats names for use in messages.
 
 /// More names than this are not told one by one.
 const NAMED_MAX: usize = 5;

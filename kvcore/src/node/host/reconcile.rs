@@ -1,6 +1,7 @@
-//! The reconciler of a group with the view, on the partition's leader: every tick it compares each group's configuration
-//! with what the view wants and takes the next step. It remembers nothing that a restart would
-//! lose, and a leader whose view is older than its group's configuration takes no step at all.
+//! Reconciles a host's groups with the view, including group 0.
+//!
+//! On every tick, a group's leader compares the configuration with the view and takes the next step. It depends on no
+//! state that a restart would lose. A leader whose view is older than its group's configuration takes no step.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,7 @@
-//! The replicas of a node by their group. A turn looks each of them up many times, so there is a place for every
-//! group: thousands at the most, since only the view says which groups there are.
+//! The replicas of a host, indexed by group.
+//!
+//! A turn looks up each replica many times, so every group has a slot. There are at most thousands of slots, because
+//! only the view defines groups.
 
 use crate::group::Replica;
 use crate::ids::GroupId;

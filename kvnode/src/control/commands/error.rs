@@ -1,4 +1,4 @@
-//! Why an order of an operator was not carried out.
+//! The errors of operator commands.
 
 use kvcore::cluster::ClusterRefusal;
 use placement::{NodeId, NodeName};

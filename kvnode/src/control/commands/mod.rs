@@ -1,7 +1,7 @@
-//! What operators order: changes staged and applied, plans paused, cancelled and taken back, nodes given up.
+//! Operator commands: stage and apply changes; pause, cancel and roll back plans; evict nodes.
 //!
-//! A plan is computed here, from this node's view. Whether it is carried out is group 0's to say, which holds
-//! the order against the state and the rules as they are when it gets there.
+//! This node computes a plan from its own view. Group 0 accepts or rejects the plan, by the state and the rules that
+//! are current when it applies the command.
 
 mod error;
 

@@ -1,4 +1,4 @@
-//! `/v1/admin/contents`: whole partitions for backups, and records that come back from them.
+//! `/v1/admin/contents`: streams whole partitions for backups, and restores records from backups.
 
 use std::convert::Infallible;
 use std::sync::Arc;

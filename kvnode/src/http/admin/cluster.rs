@@ -1,5 +1,4 @@
-//! The calls of operators under `/v1/admin`: what a node and a cluster say of themselves, foundings, and
-//! leaderships.
+//! Admin endpoints for node and cluster status, bootstrap and leadership transfers.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! The calls that start compactions and report their progress.
+//! Admin endpoints that start compactions and report their progress.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

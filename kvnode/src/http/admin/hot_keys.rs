@@ -1,4 +1,4 @@
-//! The call that tells which keys are read and written most.
+//! The admin endpoint that reports the most read and most written keys.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! The calls of operators for maintenance and upgrades, over [`crate::control::commands`].
+//! Admin endpoints for maintenance, read-only mode and upgrades. See [`crate::control::commands`].
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The API for operators, the probes and the web page.
+//! The admin API, the health probes and the web UI.
 
 pub(crate) mod backup;
 pub(crate) mod cluster;

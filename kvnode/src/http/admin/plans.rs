@@ -1,4 +1,4 @@
-//! The calls of operators about plans, moves and settings, over [`crate::control::commands`].
+//! Admin endpoints for plans, moves and cluster settings. See [`crate::control::commands`].
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! What machines ask of a node: whether it lives and serves, its version, its numbers.
+//! The liveness, readiness, version and metrics endpoints.
 
 use std::sync::Arc;
 use std::time::Instant;

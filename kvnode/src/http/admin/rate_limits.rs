@@ -1,4 +1,4 @@
-//! Limits on how often clients use keys that begin alike.
+//! Admin endpoints for rate limits on key prefixes.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The calls of the last resort, over [`crate::control::recovery`].
+//! Admin endpoints for recovery from a lost majority. See [`crate::control::recovery`].
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The calls that compare and replace copies, over [`crate::control::scrub`].
+//! Admin endpoints that compare and replace replicas. See [`crate::control::scrub`].
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The tokens of clients: made, listed and revoked here, and judged in [`access`](crate::frontend::auth).
+//! Admin endpoints that create, list and revoke tokens. Tokens are checked in [`crate::frontend::auth`].
 
 use std::sync::Arc;
 use std::time::Instant;

@@ -1,7 +1,7 @@
-//! The page under `/ui/`, for people with a browser: read-only, and made by `webui`.
+//! The read-only web UI under `/ui/`, which `webui` renders.
 //!
-//! Its content policy allows the style and the script that stand beside it, and nothing else. Whatever is refused under
-//! `/ui/` is told as a page.
+//! Its content security policy allows only its own stylesheet and script. A rejected request under `/ui/` gets an HTML
+//! response.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

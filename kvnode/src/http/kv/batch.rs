@@ -1,4 +1,4 @@
-//! `POST /v1/batch`: operations one by one, those on one key in their order; or all or none.
+//! `POST /v1/batch`: runs operations independently, in order for each key, or atomically.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! Writes of a restore or a mirror count only while no other run has taken its place.
+//! Fences restores and mirrors: rejects a run's writes once another run has taken over its claim.
 
 use std::time::Instant;
 

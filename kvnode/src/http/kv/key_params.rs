@@ -1,4 +1,4 @@
-//! The parameters and headers of the calls on keys: how they are described, and how they are read.
+//! Describes and parses the parameters and headers of key requests.
 
 use http::header::{CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, HeaderName};
 use http::request::Parts;

@@ -1,6 +1,6 @@
-//! The calls on one key: `PUT`, `GET`, `HEAD`, `POST` and `DELETE` of `/v1/kv/{key}` and `/v1/kv64/{key}`.
+//! Single-key requests: `PUT`, `GET`, `HEAD`, `POST` and `DELETE` of `/v1/kv/{key}` and `/v1/kv64/{key}`.
 //!
-//! They are on the hot path and take their key off the raw path, so no router sees them.
+//! These requests are on the hot path. They take the key from the raw path and bypass the axum router.
 
 use std::time::Instant;
 

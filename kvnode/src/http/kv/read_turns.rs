@@ -1,7 +1,7 @@
-//! The reads of a batch take turns, since each may hold the longest value.
+//! Limits the concurrent reads of a batch, because each read may hold a value of the maximum size.
 //!
-//! Those that wait for a partition without a leader must not use up all turns. So one read of each partition goes ahead, and
-//! gives its turn away if it takes long; the others wait for it without one.
+//! Reads that wait for a leaderless partition must not use up all turns. So one read of each partition goes first, and
+//! releases its turn if it is slow. The partition's other reads wait for that read without holding a turn.
 
 use std::collections::HashMap;
 use std::pin::pin;

@@ -1,4 +1,4 @@
-//! The ring and where a key lives on it: `GET /v1/ring` and `GET /v1/locate/{key}`.
+//! `GET /v1/ring` and `GET /v1/locate/{key}`: the ring, and the replicas of a key.
 
 use std::sync::Arc;
 use std::time::Duration;

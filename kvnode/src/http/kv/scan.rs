@@ -1,4 +1,4 @@
-//! `GET /v1/kv`: listing keys.
+//! `GET /v1/kv`: scans keys.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! `GET /v1/watch`: what happens to keys, as server-sent events.
+//! `GET /v1/watch`: streams key changes as server-sent events.
 
 use std::convert::Infallible;
 use std::pin::Pin;

@@ -1,5 +1,4 @@
-//! What all writes have in common: how long a value is kept, how a repetition is recognised, and what is said of the
-//! result.
+//! What all write requests share: TTLs, idempotency keys and the response.
 
 use std::str::FromStr;
 

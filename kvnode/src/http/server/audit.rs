@@ -1,4 +1,4 @@
-//! What operators order, on record: a line of JSON before each call under `/v1/admin` and one after it.
+//! The audit log of operator commands: one JSON line before each request under `/v1/admin`, and one after it.
 
 use std::fs::File;
 use std::io::{self, Write};

@@ -1,4 +1,6 @@
-//! Finds the token in an HTTP request, and what its path requires. Tokens are checked in [`crate::frontend::auth`].
+//! Extracts the token from an HTTP request, and finds the scope that its path requires.
+//!
+//! Tokens are checked in [`crate::frontend::auth`].
 
 use std::convert::Infallible;
 

@@ -1,7 +1,7 @@
-//! Reading request bodies: bounded in bytes, in time, and in memory over all requests.
+//! Reads request bodies, with limits on size, time and the total memory of all requests.
 //!
-//! A body that nobody wants is still read for a while beside the answer. A client that sends all before it
-//! listens would otherwise meet a reset connection, or over HTTP/2 a reset stream, and never see why.
+//! The body of a rejected request is drained for a while as the response is sent. Otherwise a client that sends
+//! everything before it reads would get a connection reset, or a stream reset over HTTP/2, and never see the error.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! Listening, connections and their limits, and the orderly end.
+//! The HTTP listener: connections, their limits and graceful shutdown.
 //!
-//! HTTP/1.1 and HTTP/2 with prior knowledge share a port. What hyper does not bound is bounded here:
-//! the number of connections, silence, slow heads, and clients that do not take their answers.
+//! HTTP/1.1 and HTTP/2 with prior knowledge share a port. This module limits what hyper does not: the number of
+//! connections, idle time, slow request headers, and clients that do not read their responses.
 
 use std::convert::Infallible;
 use std::pin::pin;

@@ -1,5 +1,7 @@
-//! Keeps pages of other sites out. A browser sends whatever a page tells it to, also to a node that only its own machine
-//! can reach; but it always says by which name it reached the node, and from which page.
+//! Rejects cross-site requests from browsers.
+//!
+//! A browser sends any request that a page makes, even to a node that only the browser's machine can reach. But it
+//! always reports the host name that it used and the page's origin.
 
 use std::net::IpAddr;
 

@@ -1,9 +1,9 @@
-//! The way of one request from its head to its answer.
+//! Dispatches an HTTP request, from its headers to its response.
 //!
-//! Calls on keys are told by their raw path, before anything could rewrite it, and answered at once; all others
-//! go through the [`routes`](super::routes). Whoever may not send a request is refused before its body is read. Every
-//! answer leaves through [`HttpServer::answer`], which alone writes
-//! problems, adds what all answers carry, and counts them.
+//! Key requests are recognised by their raw path, before anything can rewrite it, and handled directly. All other
+//! requests go through the [`routes`](super::routes). An unauthorised request is rejected before its body is read.
+//! Every response leaves through [`HttpServer::answer`], which alone renders problems, adds the common headers and
+//! counts responses.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

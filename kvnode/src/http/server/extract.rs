@@ -1,5 +1,6 @@
-//! What handlers take from a request and give back: parameters, documents, the time that is left. What is wrong
-//! with them is refused here, for all calls in the same way.
+//! Extractors for request parameters, JSON bodies and deadlines.
+//!
+//! They reject invalid input in the same way for all endpoints.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,8 +1,8 @@
-//! Notices targets with a raw `#`.
+//! Detects request targets that contain a raw `#`.
 //!
-//! Clients that take a target as it is send `/v1/kv/order#17`, and hyper gives out `/v1/kv/order`: what was meant for
-//! one key would be read from and written to another. The bytes are looked at before hyper has them. Of requests that
-//! are sent without waiting for answers only the first is looked at, and HTTP/2 hides them all.
+//! A client that does not escape its target sends `/v1/kv/order#17`, and hyper reports `/v1/kv/order`, so the request
+//! would read or write the wrong key. This module inspects the bytes before hyper parses them. It sees only the first
+//! of several pipelined requests, and no HTTP/2 requests.
 
 use std::sync::{Mutex, PoisonError};
 

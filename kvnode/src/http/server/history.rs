@@ -1,4 +1,4 @@
-//! The header `KV-Cluster`: a request that is meant for another cluster or history is not executed.
+//! The `KV-Cluster` header: rejects a request that is meant for another cluster or history.
 
 use http::HeaderMap;
 use kvapi::ProblemCode;

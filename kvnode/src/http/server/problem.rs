@@ -1,4 +1,4 @@
-//! The problem codes of errors that only HTTP requests can meet.
+//! The problem codes of the errors that only the HTTP frontend returns.
 
 use axum::response::{IntoResponse, Response};
 use http::Uri;

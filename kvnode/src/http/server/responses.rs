@@ -1,4 +1,4 @@
-//! Values on their way to clients, which may take them as slowly as they like.
+//! Response bodies that hold values until the client has read them, however slowly.
 
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;

@@ -1,5 +1,4 @@
-//! All calls but those on a key: where each is answered, and, made from the same handlers, the description of the
-//! API.
+//! The routes of all requests except key requests, and the OpenAPI description generated from their handlers.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Open connections, and which of them gives way when there is room for few more.
+//! Connection slots: which open connection is closed when few slots are free.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! Requests that take long leave a line in the log: what was done, where, how large and for how long,
-//! but neither key nor value.
+//! The slow request log: the operation, its location, size and duration, but never the key or value.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};

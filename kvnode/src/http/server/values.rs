@@ -1,5 +1,7 @@
-//! Numbers in headers, made without a detour: one small allocation each, as they stand in every answer. And bytes in
-//! documents: text where they are that, and else base64.
+//! Encodes numbers for response headers, and bytes for JSON bodies.
+//!
+//! A number takes one small allocation, because every response has some. Plain text is sent as text, and other bytes
+//! as base64.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -1,7 +1,7 @@
-//! Watches one connection: how long it was silent, idle, or stuck, without a timer per request.
+//! Detects a silent, idle or stalled connection without a timer per request.
 //!
-//! The connection notes what happens in a few counters; every now and then [`Watchdog::judge`] compares
-//! them with what it saw before. A limit is therefore kept to within one [`Watchdog::interval`].
+//! The connection records its activity in a few counters, and [`Watchdog::judge`] periodically compares them with their
+//! previous values. A timeout is therefore accurate to one [`Watchdog::interval`].
 
 use std::io;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! Request bodies: their limits in bytes, memory and time, and what half of one does.
+//! Tests of request bodies: size, memory and time limits, and truncated bodies.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Connections: order, limits, silence, garbage, both protocols, and the orderly end.
+//! Tests of connections: ordering, limits, timeouts, malformed input, both protocols and graceful shutdown.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Whole partitions: what a client reads from one node, another one takes.
+//! Tests of backup and restore requests: one node accepts what a client has read from another.
 
 use backup::{ContentDigest, Piece};
 use bytes::{Bytes, BytesMut};

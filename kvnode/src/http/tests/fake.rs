@@ -1,4 +1,4 @@
-//! A node that keeps everything in a map, and fails as its keys say.
+//! A fake node that stores keys in a map. The name of a key selects the error of its request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,8 +1,8 @@
-//! Conversations in `testdata/http/*.txt`: requests after `>`, answers after `<`.
+//! Golden tests in `testdata/http/*.txt`: requests follow `>`, and responses follow `<`.
 //!
-//! A request has a line without the protocol's version, headers, and after an empty line a body. The
-//! runner adds `Host` and `Content-Length`. `{a*30}` stands for thirty times `a`, `\xNN` for a byte.
-//! With `REWRITE=1` in the environment the answers are written anew, for a person to review.
+//! A request has a request line without the protocol version, headers, and a body after an empty line. The runner adds
+//! `Host` and `Content-Length`. `{a*30}` stands for thirty times `a`, and `\xNN` for a byte. Set `REWRITE=1` to
+//! regenerate the responses, then review them.
 
 use std::fmt::Write as _;
 use std::path::Path;

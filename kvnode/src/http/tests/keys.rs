@@ -1,4 +1,4 @@
-//! Keys of every byte, in both encodings, off the raw path.
+//! Tests of keys in the raw request path: every byte, in both encodings.
 
 use kvapi::paths::{encode_key64, percent_encode};
 

@@ -1,4 +1,4 @@
-//! Which methods a path takes, and with what kind of body.
+//! Tests of the methods and content types that each path accepts.
 
 use super::TestServer;
 

@@ -1,4 +1,4 @@
-//! The HTTP face over raw sockets: what is sent and what comes back, byte by byte.
+//! Tests of the HTTP frontend over raw sockets: requests and responses, byte by byte.
 
 mod bodies;
 mod connections;

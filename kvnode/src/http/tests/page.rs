@@ -1,4 +1,4 @@
-//! The page under `/ui/`, as its server sends it. How a browser shows it is another story.
+//! Tests of the responses under `/ui/`. Rendering in a browser is tested separately.
 
 use kvapi::plans::{PLAN_PATH, PLAN_STAGE_PATH};
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! The calls of operators: each of them, and each of their refusals.
+//! Tests of operator commands, and of each way that they are rejected.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Each error has its problem, and the problem the outcome that the error had.
+//! Tests that each error maps to a problem response with the same outcome.
 
 use kvapi::problem::Outcome;
 use kvapi::{ConditionError, KeyPathError, ProblemCode};

@@ -1,4 +1,4 @@
-//! A client that sends exactly what it is told and reads answers off the wire.
+//! A test client that sends requests verbatim and reads raw responses.
 
 use std::net::SocketAddr;
 use std::time::Duration;

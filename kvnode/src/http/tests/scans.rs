@@ -1,4 +1,4 @@
-//! Listings.
+//! Tests of scan requests.
 
 use serde_json::{Value, json};
 

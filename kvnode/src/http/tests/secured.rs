@@ -1,4 +1,4 @@
-//! Who is let in: each call with each kind of token, and pages of other sites.
+//! Tests of authorisation: each endpoint with each kind of token, and cross-site requests.
 
 use std::sync::Arc;
 

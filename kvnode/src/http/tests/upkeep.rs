@@ -1,4 +1,4 @@
-//! The calls of operators who upgrade a cluster.
+//! Tests of the operator commands that upgrade a cluster.
 
 use std::sync::atomic::Ordering;
 

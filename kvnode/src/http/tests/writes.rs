@@ -1,4 +1,4 @@
-//! Expiry, counters, appends, repetitions and batches.
+//! Tests of expiry, counters, appends, idempotent retries and batches.
 
 use std::sync::atomic::Ordering;
 

@@ -1,6 +1,6 @@
-//! What changed between two views of the cluster, as lines of the log.
+//! Logs the differences between two views of the cluster.
 //!
-//! Every node sees every state, or a later one: each log tells the life of the whole cluster.
+//! Every node sees every state or a later one, so each node's log covers the whole cluster.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Whether the disk is slow or full, as lines of the log: one when it begins, one when it is over.
+//! Logs when the disk becomes slow or full, and when it recovers.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! One line of the log about the cluster's life.
+//! One log line about a change in the cluster.
 
 use std::fmt;
 

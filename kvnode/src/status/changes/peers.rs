@@ -1,5 +1,4 @@
-//! Which other nodes cannot be reached from here, as lines of the log: one when it begins, one when it
-//! is over.
+//! Logs when a peer becomes unreachable, and when it is reachable again.
 
 use std::collections::{BTreeMap, BTreeSet};
 

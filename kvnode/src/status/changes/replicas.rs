@@ -1,4 +1,4 @@
-//! What changed at the replicas of this node, as lines of the log: many of a kind in one.
+//! Logs changes of this node's replicas, with similar changes combined in one line.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

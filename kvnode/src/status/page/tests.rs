@@ -1,3 +1,5 @@
+//! Tests of the cluster description for the web UI.
+
 use std::time::Duration;
 
 use super::*;

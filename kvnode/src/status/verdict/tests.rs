@@ -1,3 +1,5 @@
+//! Tests of the cluster's health summary.
+
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,3 +1,5 @@
+//! Tests of the routes and the OpenAPI description.
+
 use super::*;
 use crate::frontend::limits::ClientLimits;
 use crate::frontend::state::Frontend;

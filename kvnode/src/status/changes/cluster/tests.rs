@@ -1,3 +1,5 @@
+//! Tests of the log lines for view changes.
+
 use std::sync::Arc;
 
 use kvcore::cluster::{

@@ -1,3 +1,5 @@
+//! Tests of the log lines for replica changes.
+
 use kvcore::configuration::{Configuration, Member};
 use kvcore::partition::PartitionState;
 use kvcore::storage::Comparison;
