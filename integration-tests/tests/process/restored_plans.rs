@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::ensure;
 use integration_tests::cluster::{Cluster, READY_DEADLINE};
 use integration_tests::plans::{PLAN_DEADLINE, finish, kvctl_ok, serve, wait_check, wait_plan};
-use kvapi::{MoveRecord, MoveStage};
+use kvapi::plans::{MoveRecord, MoveStage};
 
 use crate::histories::{KEYS, count, fill, start};
 use crate::identities::{wait_alarm, wait_values};
