@@ -16,6 +16,7 @@ pub mod claim;
 pub mod client;
 pub mod compaction;
 pub mod contents;
+pub mod dial;
 pub mod headers;
 pub mod history;
 pub mod hot_keys;

@@ -16,7 +16,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::config;
-use crate::config::{Config, ConfigError, HostPort, Invocation, Machine};
+use crate::config::{Config, ConfigError, DescriptorShares, HostPort, Invocation, Machine};
 use crate::frontend::rejection::chain;
 use crate::frontend::state::Frontend;
 use crate::http::{App, AuditLog, HttpSecurity, HttpServer, serve};
@@ -124,17 +124,10 @@ pub struct TestHooks {
 pub fn run_with(arguments: Vec<OsString>, hooks: TestHooks) -> ! {
     end_the_process_on_panic();
     allocator::tune();
-    let code = match invoke(arguments, hooks) {
-        Ok(()) => 0,
-        Err(failure) => {
-            let line = chain(&failure).replace('\n', " ");
-            // Nobody is left to tell if standard error is closed.
-            let _ = writeln!(std::io::stderr(), "kvnode: {line}");
-            failure.exit_code()
-        }
-    };
+    let failure = invoke(arguments, hooks).err();
+    storage::last_words(failure.as_ref().map(|failure| chain(failure).replace('\n', " ")));
     // Threads that are left over may still use the store.
-    storage::exit(code.into())
+    storage::exit(failure.map_or(0, |failure| failure.exit_code().into()))
 }
 
 fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
@@ -155,12 +148,13 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
                 source,
             })
         }
-        Invocation::Run(config) => {
+        Invocation::Run(mut config) => {
             logging::start(&config.log_level, config.log_format)?;
             if let Err(error) = raised {
                 let current = machine.descriptors;
                 tracing::warn!(%error, current, "cannot raise the limit of open files");
             }
+            divide_descriptors(&mut config, machine.descriptors);
             let mut builder = tokio::runtime::Builder::new_multi_thread();
             builder.enable_all().thread_name("kvnode-io");
             if config.worker_threads > 0 {
@@ -380,8 +374,7 @@ fn end_the_process_on_panic() {
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("a thread");
         let line = panic.to_string().replace('\n', " ");
-        // Nobody is left to tell if standard error is closed.
-        let _ = writeln!(std::io::stderr(), "kvnode: internal error in {name}: {line}");
+        storage::last_words(Some(format!("internal error in {name}: {line}")));
         std::process::abort();
     }));
 }
@@ -391,4 +384,23 @@ fn raise_descriptor_limit() -> rustix::io::Result<()> {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
     setrlimit(Resource::Nofile, raised)
+}
+
+/// Lowers the settings that do not fit into the limit on file descriptors.
+fn divide_descriptors(config: &mut Config, limit: u64) {
+    let DescriptorShares { store, clients_per_port, peers_and_other } =
+        config.descriptor_shares(limit);
+    tracing::info!(limit, store, clients_per_port, peers_and_other, "file descriptors divided");
+    for (setting, wanted, fits) in [
+        ("open_files_max", config.open_files_max.into(), store.into()),
+        ("connections_max", config.connections_max, clients_per_port),
+    ] {
+        if fits < wanted {
+            tracing::warn!(
+                "lowered {setting} from {wanted} to {fits} to fit the limit of {limit} open files; \
+                 raise the limit with LimitNOFILE or `ulimit -Hn`"
+            );
+        }
+    }
+    (config.open_files_max, config.connections_max) = (store, clients_per_port);
 }

@@ -51,7 +51,7 @@ pub use data::CacheAnswer;
 pub use database::Database;
 pub use error::chain;
 pub use error::{Damage, OpenError, StorageError, ValueError};
-pub use fatal::{EXIT_STORE_FAILED, exit, store_failed};
+pub use fatal::{EXIT_STORE_FAILED, exit, flush_before_exit, last_words, store_failed};
 pub use guard::{DiskGuard, DiskSpace};
 pub use identity::{AcceptError, Identity, lock_directory};
 pub use notes::Note;

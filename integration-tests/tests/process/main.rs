@@ -62,6 +62,7 @@ mod scrubbed;
 mod secured;
 mod starting;
 mod status;
+mod surroundings;
 mod uninitialised;
 mod upgrade;
 mod watched;

@@ -75,7 +75,7 @@ impl NodePool {
     /// Opens a new connection; the error says why in one line.
     pub(super) async fn dial(&self, timeout: Duration) -> Result<Connection, String> {
         let opening = async {
-            let stream = TcpStream::connect(self.authority.as_ref()).await?;
+            let stream = crate::dial::connect(&self.authority).await?;
             stream.set_nodelay(true)?;
             match &self.security {
                 Some(security) => security.connect(stream, &self.authority).await,

@@ -179,7 +179,8 @@ settings! {
     /// Maximum memory for large values waiting to be sent to clients; defaults to 1/16 of memory_bytes, from 32MiB to
     /// 256MiB.
     answers_bytes_max as response_buffer_bytes: ByteSize = sizing::http_budget(memory_bytes);
-    /// Maximum number of client connections. HTTP and Redis connections are counted separately.
+    /// Maximum number of client connections. HTTP and Redis connections are counted separately. The node lowers it if
+    /// the file descriptor limit is too low.
     connections_max: usize = ClientLimits::default().connections_max;
     /// Maximum number of concurrent long polls.
     waiters_max as long_polls_max: usize = ClientLimits::default().waiters_max;
@@ -225,8 +226,8 @@ settings! {
     /// memtable_bytes, from 64MiB to 1GiB.
     wal_bytes_max: ByteSize = sizing::write_ahead_log(memtable_bytes);
     /// Maximum number of files that RocksDB keeps open; defaults to half of the file descriptor limit after subtracting
-    /// connections_max, but at least a quarter of the limit.
-    open_files_max: u16 = sizing::open_files(machine, connections_max);
+    /// connections_max for each client port, but at least a quarter of the limit.
+    open_files_max: u16 = sizing::open_files(machine, connections_max.saturating_mul(1 + usize::from(redis_addr.is_some())));
     /// Number of threads for RocksDB flushes and compactions; defaults to half of the node's CPUs, from 3 to 16.
     background_jobs: u16 = sizing::background_jobs(machine, nodes_per_machine);
     /// Maximum rate at which RocksDB flushes and compactions write, such as `64MiB`; 0 means no limit.

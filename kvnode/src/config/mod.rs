@@ -6,6 +6,7 @@
 //! What is not known is refused by name. Secrets are never settings, only the files that hold them.
 
 mod declare;
+mod descriptors;
 mod error;
 mod load;
 mod machine;
@@ -13,6 +14,7 @@ mod sizing;
 mod value;
 
 pub use declare::Config;
+pub use descriptors::DescriptorShares;
 pub use error::ConfigError;
 pub use load::{Invocation, load};
 pub use machine::{Machine, MemorySource};

@@ -295,7 +295,7 @@ async fn connect(address: &str) -> Result<TcpStream, ConnectError> {
             "the node's new address is unknown: add it to --seeds, and check that it has this cluster's ID",
         )));
     }
-    let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address))
+    let stream = timeout(CONNECT_TIMEOUT, kvapi::dial::connect(address))
         .await
         .map_err(|_elapsed| ConnectError::Silent { address: address.to_owned() })?
         .map_err(unreachable)?;

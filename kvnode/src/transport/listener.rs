@@ -12,6 +12,7 @@ use kvapi::stream::Stream;
 use kvcore::message::PeerMessage;
 use metrics::{Counter, counter};
 use placement::{Epoch, NodeId, NodeName};
+use rustix::process::{Resource, getrlimit};
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -138,7 +139,7 @@ impl Closed {
 async fn accept(socket: TcpListener, local: LocalNode, service: Arc<dyn PeerService>) {
     let mut connections = JoinSet::new();
     let mut addresses = HashMap::new();
-    let mut places = Slots::default();
+    let mut places = Slots::new(getrlimit(Resource::Nofile).current);
     let mut complaints = Complaints::default();
     let accepts = LogOnce::default();
     let (greetings, mut greeted) = mpsc::unbounded_channel();

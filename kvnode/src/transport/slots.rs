@@ -16,17 +16,25 @@ const PER_NODE_MAX: usize = 8;
 const GREETED_MAX: usize = 2048;
 
 /// The open connections, oldest first.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Slots {
+    strangers_max: usize,
     strangers: VecDeque<AbortHandle>,
     by_node: HashMap<NodeId, VecDeque<AbortHandle>>,
     greeted: usize,
 }
 
 impl Slots {
+    /// Strangers get a small share of the process's `descriptors`.
+    pub fn new(descriptors: Option<u64>) -> Self {
+        let share = descriptors.and_then(|limit| usize::try_from(limit / 16).ok());
+        let strangers_max = share.map_or(STRANGERS_MAX, |share| share.min(STRANGERS_MAX));
+        Self { strangers_max, strangers: VecDeque::new(), by_node: HashMap::new(), greeted: 0 }
+    }
+
     /// Gives a new connection a place.
     pub fn enter(&mut self, connection: AbortHandle) {
-        if self.strangers.len() >= STRANGERS_MAX
+        if self.strangers.len() >= self.strangers_max
             && let Some(oldest) = self.strangers.pop_front()
         {
             oldest.abort();
@@ -95,7 +103,7 @@ mod tests {
     #[tokio::test]
     async fn a_thousand_silent_strangers_do_not_keep_a_node_out() {
         let (mut set, handles) = connections(1000);
-        let mut places = Slots::default();
+        let mut places = Slots::new(None);
         let node = NodeId::from_u128(1);
         for (number, connection) in handles.into_iter().enumerate() {
             let id = connection.id();
@@ -111,7 +119,7 @@ mod tests {
     #[tokio::test]
     async fn a_node_has_a_few_connections_and_the_newest_stay() {
         let (mut set, handles) = connections(PER_NODE_MAX + 3);
-        let mut places = Slots::default();
+        let mut places = Slots::new(None);
         let ids: Vec<Id> = handles.iter().map(AbortHandle::id).collect();
         for connection in handles {
             let id = connection.id();

@@ -143,3 +143,17 @@ fn budgets_beyond_the_memory_cause_a_warning() {
         warning.expect("it does not fit").contains("17920MiB, but the process may use 16384MiB")
     );
 }
+
+#[test]
+fn the_store_the_peers_and_the_clients_share_the_descriptor_limit() {
+    let shares = |descriptors, change: fn(&mut Config)| {
+        let mut config = Config::defaults(&Machine { descriptors, ..MACHINE });
+        change(&mut config);
+        let shares = config.descriptor_shares(descriptors);
+        (shares.store, shares.clients_per_port, shares.peers_and_other)
+    };
+    assert_eq!(shares(1024, |_| {}), (256, 512, 256));
+    assert_eq!(shares(1024, |it| it.redis_addr = Some(it.client_addr)), (256, 256, 256));
+    assert_eq!(shares(1024, |it| it.open_files_max = 4096), (512, 256, 256));
+    assert_eq!(shares(65_536, |_| {}), (30_720, 4096, 30_720));
+}

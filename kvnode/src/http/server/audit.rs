@@ -6,12 +6,14 @@ use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::request::Parts;
 use kvapi::ProblemCode;
 use kvapi::moment::utc;
 use rustix::fs::OFlags;
 use serde::Serialize;
+use tokio::sync::Mutex;
 
 use crate::frontend::auth::Caller;
 use crate::frontend::rejection::{Refusal, refuse};
@@ -20,11 +22,15 @@ use crate::runtime::clock;
 
 /// Longest path of a call on record.
 const PATH_CHARACTERS_MAX: usize = 200;
+/// A file system that takes longer for one line counts as stuck.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The file to which calls are written. Opened for each line, so that it may be moved away at any time.
 #[derive(Clone, Debug)]
 pub struct AuditLog {
     file: Arc<PathBuf>,
+    /// Held by the thread that writes, so that a stuck file system takes one thread and not the store's pool.
+    writing: Arc<Mutex<()>>,
     failures: LogOnce<()>,
 }
 
@@ -80,7 +86,7 @@ impl AuditLog {
     /// What the system says, if that is not possible now.
     pub fn open(file: PathBuf) -> io::Result<Self> {
         append(&file, &[])?;
-        Ok(Self { file: Arc::new(file), failures: LogOnce::default() })
+        Ok(Self { file: Arc::new(file), writing: Arc::default(), failures: LogOnce::default() })
     }
 
     /// Puts a call on record.
@@ -91,9 +97,12 @@ impl AuditLog {
         let mut line = serde_json::to_vec(call).expect("a call has only strings");
         line.push(b'\n');
         let file = Arc::clone(&self.file);
-        let written = tokio::task::spawn_blocking(move || append(&file, &line)).await;
-        let written = written.unwrap_or_else(|interrupted| Err(io::Error::other(interrupted)));
-        match written {
+        let written = tokio::time::timeout(WRITE_TIMEOUT, async {
+            let turn = Arc::clone(&self.writing).lock_owned().await;
+            let write = move || (append(&file, &line), turn).0;
+            tokio::task::spawn_blocking(write).await?
+        });
+        match written.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
             Ok(()) => {
                 self.failures.succeeded(&());
                 Ok(())
@@ -119,4 +128,22 @@ fn append(file: &PathBuf, line: &[u8]) -> io::Result<()> {
     let mut options = File::options();
     options.create(true).append(true).mode(0o600).custom_flags(flags);
     options.open(file)?.write_all(line)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_are_rejected_while_a_write_is_stuck() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("audit");
+        let log = AuditLog::open(file.clone()).unwrap();
+        let call = AuditedCall::new(&http::Request::new(()).into_parts().0, &Caller::Anybody, None);
+        let stuck = log.writing.lock().await;
+        assert!(log.write(&call).await.is_err());
+        drop(stuck);
+        assert!(log.write(&call).await.is_ok());
+        assert_eq!(std::fs::read_to_string(file).unwrap().lines().count(), 1);
+    }
 }

@@ -1,4 +1,4 @@
-//! Sets up the log on standard error.
+//! Sets up the log on standard error. Lines go through a bounded queue, so a reader that is stuck stops no thread.
 //!
 //! Whatever happens once is logged where it happens. Changes of state are logged by [`crate::status::changes`].
 
@@ -6,12 +6,19 @@ mod filter;
 mod raft;
 
 use std::io::IsTerminal;
+use std::sync::OnceLock;
 
+use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 pub(crate) use filter::FilterError;
 pub(crate) use raft::logger as raft_logger;
+
+/// Lines that wait for standard error; further ones are dropped.
+const QUEUED_LINES_MAX: usize = 8192;
+
+static DROPPED: OnceLock<ErrorCounter> = OnceLock::new();
 
 /// Form of reports on standard error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,11 +36,20 @@ pub enum LogFormat {
 pub(crate) fn start(level: &str, format: LogFormat) -> Result<(), FilterError> {
     let filter = filter::parse(level)?;
     let is_coloured = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    let builder = NonBlockingBuilder::default().buffered_lines_limit(QUEUED_LINES_MAX);
+    let (queue, worker) = builder.thread_name("kvnode-log").finish(std::io::stderr());
+    DROPPED.get_or_init(|| queue.error_counter());
+    storage::flush_before_exit(move || drop(worker));
+    let lines = tracing_subscriber::fmt::layer().with_writer(queue);
     let registry = tracing_subscriber::registry().with(filter);
     match format {
         LogFormat::Text => registry.with(lines.with_ansi(is_coloured)).init(),
         LogFormat::Json => registry.with(lines.with_ansi(false).json()).init(),
     }
     Ok(())
+}
+
+/// How many lines did not fit into the queue.
+pub(crate) fn dropped_lines() -> usize {
+    DROPPED.get().map_or(0, ErrorCounter::dropped_lines)
 }

@@ -4,6 +4,7 @@
 //! Requests are counted in a fixed table of atomics. That costs a few nanoseconds for each, takes the
 //! same memory for ever, and needs nobody to drain it.
 
+mod aliases;
 mod help;
 mod totals;
 
@@ -271,13 +272,18 @@ impl Metrics {
         self.http.render(&mut text);
         self.redis.render(&mut text);
         self.render_process(&mut text);
-        text
+        let aliased = aliases::render(&text);
+        text + &aliased
     }
 
     fn render_process(&self, text: &mut String) {
         let name = "ringkv_build_info";
         head(text, name, "gauge", "Version of kvnode.");
         line(text, format_args!("{name}{{version=\"{}\"}} 1", env!("CARGO_PKG_VERSION")));
+
+        let name = "ringkv_log_lines_dropped_total";
+        head(text, name, "counter", "Log lines dropped because standard error was not being read.");
+        line(text, format_args!("{name} {}", super::logging::dropped_lines()));
 
         let name = "process_cpu_seconds_total";
         head(text, name, "counter", "CPU time of all threads.");
