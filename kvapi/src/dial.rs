@@ -107,8 +107,7 @@ mod tests {
         let (release, released) = std::sync::mpsc::channel::<()>();
         let slow = move |_: &str| released.recv().map(|()| at(1)).map_err(io::Error::other);
         timeout(Duration::from_millis(10), resolve("b:1", slow)).await.unwrap_err();
-        let (second, ()) =
-            tokio::join!(biased; resolve("b:1", |_| Ok(at(2))), async { release.send(()).unwrap() });
+        let (second, ()) = tokio::join!(biased; resolve("b:1", |_| Ok(at(2))), async { release.send(()).unwrap() });
         assert_eq!(second.unwrap(), at(1));
 
         let (_held, never) = std::sync::mpsc::channel::<()>();

@@ -23,6 +23,7 @@ pub struct ReadGate {
     /// What the partition's time is ahead of this node's clock, in milliseconds.
     clock_ahead_ms: AtomicU64,
     renewal_asked: AtomicBool,
+    is_learner: AtomicBool,
     lease_unchecked: bool,
 }
 
@@ -84,6 +85,17 @@ impl ReadGate {
     pub fn complete_at(&self) -> Option<Time> {
         let nanos = self.complete_at.load(Ordering::Acquire);
         (nanos > 0).then(|| Time::from_nanos(nanos))
+    }
+
+    /// Whether the replica may vote, and has yet to apply what its group had committed when it first heard a leader.
+    #[must_use]
+    pub fn is_catching_up(&self) -> bool {
+        !self.is_learner.load(Ordering::Acquire) && self.complete_at().is_none()
+    }
+
+    /// Notes whether the replica follows without a vote.
+    pub(crate) fn note_learner(&self, is_learner: bool) {
+        self.is_learner.store(is_learner, Ordering::Release);
     }
 
     /// Whether what is visible here was all that had been committed no longer ago than this.

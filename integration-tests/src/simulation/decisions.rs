@@ -8,7 +8,7 @@ use kvcore::cluster::{ClusterCommand, ClusterState, PlanProposal};
 use kvcore::decisions::eviction::Eviction;
 use kvcore::decisions::readiness::{self, LocalGroup};
 use kvcore::decisions::recovery::{Findings, findings};
-use kvcore::report::{NodeReport, RaftReport, ReplicaReport};
+use kvcore::report::{NodeReport, RaftReport, ReplicaReport, Reports};
 use migration::PlanKind;
 
 use super::profile::MILLIS;
@@ -49,6 +49,12 @@ impl World {
         findings(view, &reports.filter(|(node, _)| !view.is_barred(*node)).collect())
     }
 
+    /// What all running nodes report.
+    pub(super) fn reports(&self) -> Reports {
+        let nodes = self.nodes.iter().enumerate();
+        nodes.filter_map(|(number, node)| Some((node.id, self.report_of(number)?))).collect()
+    }
+
     fn report_of(&self, number: usize) -> Option<NodeReport> {
         let core = &self.nodes[number].process.as_ref()?.core;
         let view = core.view()?;
@@ -81,11 +87,11 @@ impl World {
         let is_member =
             |number: &usize| state.ring.topology().get(self.nodes[*number].id).is_some();
         (0..self.nodes.len()).filter(is_member).all(|number| {
-            let local = |group| match self.summary(number, group) {
-                None => LocalGroup::Missing,
-                Some(summary) if summary.leader.is_none() => LocalGroup::Leaderless,
-                Some(_) => LocalGroup::Led,
+            let local = |group| {
+                let gate = self.nodes[number].process.as_ref()?.gates.get(&group)?;
+                Some(LocalGroup::of(self.summary(number, group)?.leader.is_some(), gate, false))
             };
+            let local = |group| local(group).unwrap_or(LocalGroup::Missing);
             let here = self.nodes[number].id;
             self.view_of(number)
                 .is_some_and(|view| readiness::check(&view, here, &BTreeMap::new(), local).is_ok())

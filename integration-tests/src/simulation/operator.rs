@@ -318,7 +318,8 @@ impl World {
         let drawn = self.rng.index(self.nodes.len());
         let node = view.maintenance.first().copied().unwrap_or(self.nodes[drawn].id);
         let on = view.maintenance.is_empty();
-        if !on || maintenance::check(view, node).is_ok() {
+        let reports = self.reports();
+        if !on || maintenance::check(view, node, &reports, &reports).is_ok() {
             self.order(leader, ClusterCommand::SetMaintenance { node, on });
         }
     }

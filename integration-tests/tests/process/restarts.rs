@@ -8,7 +8,10 @@ use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{kvctl, kvctl_ok, wait_check};
+use integration_tests::shim::Shim;
 use integration_tests::wait::{hold, wait_for};
+use integration_tests::wire::{Exchange, Request, Wire};
+use kvapi::PutOptions;
 
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 /// After this long without a connection, a node pauses for 600 to 800 ms between dials.
@@ -37,7 +40,8 @@ async fn with_each_node_in_maintenance_while_it_restarts_no_write_through_the_ot
         let lines = String::from_utf8_lossy(&check.stdout).into_owned();
         ensure!(check.status.success() && lines.contains("is in maintenance"), "{lines}");
         cluster.node(node).terminate(STOP_DEADLINE).await?;
-        cluster.restart(node).await?;
+        cluster.node(node).start()?;
+        kvctl_ok(&cluster, &["node", "wait", &name, "--max-wait", "30s"]).await?;
         ensure!(cluster.info(node).await?.leaders == 0, "{name} leads partitions again");
         kvctl_ok(&cluster, &["node", "maintenance", "off", &name]).await?;
 
@@ -96,5 +100,49 @@ async fn a_majority_may_come_back_at_other_addresses() -> anyhow::Result<()> {
     (0..3).for_each(|it| cluster.set_seeds(it, &seeds));
     cluster.nodes().iter().try_for_each(|node| node.start())?;
     wait_check(&cluster, READY_DEADLINE).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_behind_is_not_ready_and_nobody_may_stop_beside_it() -> anyhow::Result<()> {
+    let shim = Shim::build()?;
+    let options = ClusterOptions {
+        partitions: 2,
+        is_secure: false,
+        preload: Some(shim.clone()),
+        ..Default::default()
+    };
+    let cluster = Cluster::start(options).await?;
+    cluster.node(0).terminate(STOP_DEADLINE).await?;
+    for _ in 0..48 {
+        cluster.client().put(b"k", vec![7; 512 << 10].into(), &PutOptions::default()).await?;
+    }
+    // n1 meets the others only once its disk takes nothing.
+    cluster.nodes()[1..].iter().try_for_each(|node| node.pause())?;
+    cluster.node(0).start()?;
+    cluster.wait_status(0, "/livez", 200).await?;
+    shim.hold("n1", true)?;
+    cluster.nodes()[1..].iter().try_for_each(|node| node.resume())?;
+
+    let mut wire = Wire::new(cluster.node(0).client_address());
+    wait_for("n1 to say that it is behind", READY_DEADLINE, async || {
+        match wire.exchange(&Request::get("/readyz"), STOP_DEADLINE).await {
+            Exchange::Answered(reply) if reply.status == 503 => {
+                let body = String::from_utf8_lossy(&reply.body).into_owned();
+                body.contains("is catching up").then_some(()).ok_or(body)
+            }
+            other => Err(format!("{other:?}")),
+        }
+    })
+    .await?;
+    let waited = kvctl(&cluster, &["node", "wait", "n1", "--max-wait", "1s"]).await?;
+    ensure!(waited.status.code() == Some(1), "{waited:?}");
+    let next = kvctl(&cluster, &["node", "maintenance", "on", "n2"]).await?;
+    ensure!(next.status.code() == Some(4), "{next:?}");
+
+    shim.hold("n1", false)?;
+    kvctl_ok(&cluster, &["node", "wait", "n1", "--max-wait", "30s"]).await?;
+    cluster.wait_node_ready(0).await?;
+    kvctl_ok(&cluster, &["node", "maintenance", "on", "n2"]).await?;
     cluster.finish()
 }

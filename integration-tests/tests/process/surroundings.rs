@@ -46,7 +46,8 @@ async fn a_node_serves_and_stops_although_nobody_reads_its_log() -> anyhow::Resu
             metrics(&cluster).await
         };
         let text = round.await.map_err(|error| format!("{error:#}"))?;
-        let dropped = text.lines().find_map(|it| it.strip_prefix("ringkv_log_lines_dropped_total "));
+        let dropped =
+            text.lines().find_map(|it| it.strip_prefix("ringkv_log_lines_dropped_total "));
         dropped.is_some_and(|it| it != "0").then_some(()).ok_or(format!("{dropped:?}"))
     })
     .await?;

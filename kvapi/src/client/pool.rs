@@ -11,7 +11,6 @@ use http::{HeaderMap, HeaderValue, header};
 use http_body_util::Full;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
 
 use super::security::Security;
 use crate::stream::Stream;

@@ -7,6 +7,7 @@ use placement::NodeId;
 
 use crate::cluster::ClusterState;
 use crate::ids::GroupId;
+use crate::read_gate::ReadGate;
 
 /// More reasons than this help nobody.
 const REASONS_MAX: usize = 8;
@@ -20,12 +21,27 @@ pub enum LocalGroup {
     Missing,
     /// A replica that knows no leader.
     Leaderless,
-    /// A replica that knows its leader.
+    /// A voter that knows its leader, and has not caught up with it.
+    CatchingUp,
+    /// Any other replica that knows its leader.
     Led,
 }
 
+impl LocalGroup {
+    /// The state of a replica. Catching up counts only until the node `was_ready` once: later lag is no reason to take
+    /// it out of a load balancer.
+    #[must_use]
+    pub fn of(has_leader: bool, gate: &ReadGate, was_ready: bool) -> Self {
+        match has_leader {
+            false => Self::Leaderless,
+            true if !was_ready && gate.is_catching_up() => Self::CatchingUp,
+            true => Self::Led,
+        }
+    }
+}
+
 /// Checks that a node reaches another member if there is one, and that every local group with a majority in reach knows
-/// a leader. No other node could serve the rest, so they take none out of a load balancer.
+/// a leader and has caught up. No other node could serve the rest, so they take none out of a load balancer.
 ///
 /// `failing` says for how long dialling has failed, for each peer that the node has dialled.
 ///
@@ -58,6 +74,7 @@ pub fn check(
             Some(format!("{} has no replica on this node yet", group.describe()))
         }
         LocalGroup::Leaderless => Some(format!("{} has no known leader", group.describe())),
+        LocalGroup::CatchingUp => Some(format!("{} is catching up", group.describe())),
         LocalGroup::Led => None,
     });
     let mut reasons: Vec<String> = missing.by_ref().take(REASONS_MAX).collect();

@@ -6,12 +6,14 @@ use placement::{Availability, Group, NodeId, PartitionId, Voter, VoterState, Zon
 
 use crate::cluster::ClusterState;
 use crate::ids::GroupId;
-use crate::report::{Part, RaftReport, Reports};
+use crate::report::{NodeReport, Part, RaftReport, Reports};
 
 /// A voter is behind when it lacks more log entries than this, or any that its leader does not have any more.
 /// Reports are not of one moment, and what is written in between is no lag: the bound is chosen to be well above
 /// that, not measured.
 const BEHIND_ENTRIES: u64 = 10_000;
+/// It is also behind when the entries that it lacks take more bytes than this, at the average size on the leader's node.
+const BEHIND_BYTES: u64 = 16 << 20;
 
 /// The cluster as one node sees it.
 pub struct Survey<'a, F> {
@@ -78,9 +80,10 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
 
     fn partition_groups(&self) -> Vec<(PartitionId, Group)> {
         let reported = self.replicas();
+        let lag_max = self.reports.iter().map(|(node, it)| (*node, entries_max(it))).collect();
         let groups = self.state.ring.partition_bits().partitions().map(|partition| {
             let replicas = reported.get(&partition).map_or(&[][..], Vec::as_slice);
-            (partition, self.group(GroupId::of_partition(partition), replicas))
+            (partition, self.group(GroupId::of_partition(partition), replicas, &lag_max))
         });
         groups.collect()
     }
@@ -89,7 +92,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         let reported = self.reports.iter();
         let reported: Vec<Reported<'_>> =
             reported.filter_map(|(node, it)| Some((*node, it.cluster_group.as_ref()?))).collect();
-        self.group(GroupId::CLUSTER, &reported)
+        self.group(GroupId::CLUSTER, &reported, &BTreeMap::new())
     }
 
     fn is_full(&self, node: NodeId) -> bool {
@@ -100,15 +103,23 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         self.state.nodes.get(&node).map(|record| &record.registration.zone)
     }
 
-    /// A group by the newest configuration that is reported, else by the cluster state.
-    fn group(&self, group: GroupId, replicas: &[Reported<'_>]) -> Group {
+    /// A group by the newest configuration that is reported, else by the cluster state. `lag_max` has the entries that
+    /// the followers of each node may lack.
+    fn group(
+        &self,
+        group: GroupId,
+        replicas: &[Reported<'_>],
+        lag_max: &BTreeMap<NodeId, u64>,
+    ) -> Group {
         // What was set aside tells nothing of the group.
         let followed = || replicas.iter().filter(|(_, raft)| !raft.is_set_aside);
         let commit = followed().map(|(_, raft)| raft.commit).max().unwrap_or(0);
         let leaders = replicas.iter().filter(|(_, raft)| raft.part == Part::Leader);
-        let first = leaders.max_by_key(|(_, raft)| raft.term).map_or(0, |(_, raft)| raft.first);
+        let leader = leaders.max_by_key(|(_, raft)| raft.term);
+        let first = leader.map_or(0, |(_, raft)| raft.first);
+        let lag_max = leader.and_then(|(node, _)| lag_max.get(node)).unwrap_or(&BEHIND_ENTRIES);
         let is_behind =
-            |raft: &RaftReport| raft.applied + BEHIND_ENTRIES < commit || raft.applied + 1 < first;
+            |raft: &RaftReport| raft.applied + lag_max < commit || raft.applied + 1 < first;
         let has_leader = self.leader(replicas).is_some();
         let voter = |node: &NodeId| {
             let own = replicas.iter().find(|(holder, _)| holder == node);
@@ -141,4 +152,11 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
             has_leader,
         }
     }
+}
+
+/// How many entries a follower of this node may lack.
+fn entries_max(report: &NodeReport) -> u64 {
+    let logs = report.replicas.iter().map(|it| (it.raft.last + 1).saturating_sub(it.raft.first));
+    let entry_bytes = report.log_bytes / logs.sum::<u64>().max(1);
+    (BEHIND_BYTES / entry_bytes.max(1)).clamp(1, BEHIND_ENTRIES)
 }

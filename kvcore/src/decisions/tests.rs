@@ -5,13 +5,15 @@ use placement::{Change, Epoch, NodeId, PartitionId};
 
 use super::bootstrap::{self, Candidate, InitError, Membership, SeedInCluster};
 use super::eviction::{Eviction, EvictionTimers};
+use super::maintenance::{self, StillNeeded};
 use super::readiness::{self, LocalGroup};
-use super::{maintenance, recovery};
+use super::recovery;
+use super::survey::Survey;
 use crate::cluster::tests::{founded, registration};
 use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterState, Health, apply};
 use crate::ids::{ClusterId, GroupId, Revision};
 use crate::level::Level;
-use crate::report::{NodeReport, RaftReport, ReplicaReport, Reports};
+use crate::report::{NodeReport, Part, RaftReport, ReplicaReport, Reports};
 use crate::time::Time;
 
 fn node(number: u128) -> NodeId {
@@ -128,11 +130,50 @@ fn a_log_of_a_later_term_is_newer_than_a_longer_one() {
 #[test]
 fn maintenance_waits_until_the_other_replicas_are_up() {
     let mut state = three_nodes();
-    assert_eq!(maintenance::check(&state, node(1)), Ok(()));
+    let all = reports(&state, &[1, 2, 3]);
+    assert_eq!(maintenance::check(&state, node(1), &all, &all), Ok(()));
+    let silent = reports(&state, &[1, 3]);
+    let unanswered = maintenance::check(&state, node(1), &silent, &silent);
     set_health(&mut state, 2, Health::Suspect);
-    let needed = maintenance::check(&state, node(1)).unwrap_err();
+    let needed = maintenance::check(&state, node(1), &all, &all).unwrap_err();
+    assert_eq!(unanswered.as_ref(), Err(&needed));
     assert_eq!((needed.partitions, needed.missing), (16, vec![registration(2, "b").name]));
-    assert_eq!(maintenance::check(&state, node(2)), Ok(()));
+    assert_eq!(maintenance::check(&state, node(2), &all, &all), Ok(()));
+}
+
+/// Reports in which n1 leads partition 0 with a log of 1 MiB entries, and n2 has applied less of it.
+fn with_n2_at(applied: u64, commit: u64, state: &ClusterState) -> Reports {
+    let mut reports = reports(state, &[1, 2, 3]);
+    for (report, at) in reports.values_mut().zip([commit, applied, commit]) {
+        report.replicas.iter_mut().for_each(|it| it.raft.first = 1);
+        let raft = &mut report.replicas[0].raft;
+        (raft.applied, raft.commit, raft.last, raft.leader) = (at, at, at, Some(node(1)));
+        report.log_bytes = at << 20;
+    }
+    reports.get_mut(&node(1)).unwrap().replicas[0].raft.part = Part::Leader;
+    reports
+}
+
+#[test]
+fn maintenance_waits_for_a_replica_that_is_behind_but_not_for_later_writes() {
+    let state = three_nodes();
+    let first = with_n2_at(10, 34, &state);
+    let needed = maintenance::check(&state, node(1), &first, &with_n2_at(33, 40, &state));
+    let behind = vec![registration(2, "b").name];
+    assert_eq!(needed, Err(StillNeeded { partitions: 1, missing: Vec::new(), behind }));
+    assert_eq!(maintenance::check(&state, node(1), &first, &with_n2_at(34, 40, &state)), Ok(()));
+    assert_eq!(maintenance::check(&state, node(2), &first, &first), Ok(()));
+}
+
+#[test]
+fn a_voter_that_lacks_a_few_large_entries_is_behind() {
+    let state = three_nodes();
+    let behind = |applied| {
+        let reports = with_n2_at(applied, 34, &state);
+        Survey { state: &state, reports: &reports, is_live: |_| true }.partitions().behind_by_node
+    };
+    assert_eq!(behind(10), BTreeMap::from([(node(2), 1)]));
+    assert_eq!(behind(30), BTreeMap::new());
 }
 
 #[test]

@@ -17,6 +17,9 @@ use crate::message::DiskRoom;
 use crate::partition::{Command, Condition, EntryPayload, Room, WriteOutcome};
 use crate::time::Time;
 
+/// How many times more log is kept while a member is in maintenance.
+const MAINTENANCE_LOG_FACTOR: u64 = 8;
+
 /// A truncation joins an entry that has at least one in so many of the bytes at which a log is long.
 const LARGE_ENTRY_ONE_IN: u64 = 8;
 
@@ -268,7 +271,6 @@ impl<R> Proposer<R> {
         bytes_min: u64,
         turn: &mut Turn<'_, R>,
     ) {
-        let settings = turn.settings;
         let progress = raft.log().progress;
         let bytes = progress.log_bytes;
         if !raft.is_leader()
@@ -281,9 +283,10 @@ impl<R> Proposer<R> {
         let tracked = raft.raw.raft.prs().iter();
         let had_by_all = tracked.map(|(_, it)| LogIndex(it.matched)).min().unwrap_or(applied);
         let mut through = had_by_all.min(applied);
-        if bytes > settings.log_retain_bytes_max {
+        let retained = retained_bytes_max(raft, turn);
+        if bytes > retained {
             let entries = raft.log().last().get() - raft.log().record.truncated.index.get();
-            let kept = settings.log_retain_bytes_max / 2 * entries / bytes.max(1);
+            let kept = retained / 2 * entries / bytes.max(1);
             let wanted = LogIndex(raft.log().last().get().saturating_sub(kept)).min(applied);
             through = through.max(wanted);
         }
@@ -335,4 +338,18 @@ fn room_missing<R>(raft: &RaftGroup, work: &Work, turn: &Turn<'_, R>) -> Option<
     }
     // Another node is about to lead.
     (rooms.here == DiskRoom::Full).then_some(Reply::NotLeader(NotLeader { leader: None }))
+}
+
+/// How much log is kept for members that are behind. A node in maintenance is about to return, so it gets more, as long
+/// as every member's disk has room.
+fn retained_bytes_max<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> u64 {
+    let nodes = || raft.configuration().members.iter().map(|member| member.node);
+    let in_maintenance = |node| turn.view.as_ref().is_some_and(|it| it.maintenance.contains(&node));
+    let keeps_more =
+        nodes().any(in_maintenance) && nodes().all(|it| turn.rooms.of(it) == DiskRoom::Enough);
+    turn.settings.log_retain_bytes_max.saturating_mul(if keeps_more {
+        MAINTENANCE_LOG_FACTOR
+    } else {
+        1
+    })
 }

@@ -8,6 +8,7 @@ use placement::NodeId;
 use super::heartbeats::Heartbeats;
 use super::learner_mail::LearnerMail;
 use crate::clocks::Clocks;
+use crate::cluster::ClusterState;
 use crate::cluster::RecentChanges;
 use crate::event::{Effect, Reply};
 use crate::faults::Faults;
@@ -51,6 +52,8 @@ pub(crate) struct Turn<'a, R> {
     pub incarnation: Incarnation,
     /// The wall clocks of the cluster.
     pub clocks: &'a mut Clocks,
+    /// The view in force when the turn began.
+    pub view: Option<Arc<ClusterState>>,
     /// Room on the disks of the cluster.
     pub rooms: Rooms,
     /// How well the nodes keep up with writes.

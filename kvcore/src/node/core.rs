@@ -197,6 +197,7 @@ impl<R> Core<R> {
             level: parts.control.host.level(),
             incarnation: parts.control.incarnation(),
             clocks: &mut self.clocks,
+            view: parts.control.host.view.clone(),
             rooms: parts.control.host.peers.rooms.clone(),
             flow: &mut self.flow,
             warm_entries: &mut self.warm_entries,

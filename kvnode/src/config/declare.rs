@@ -205,7 +205,7 @@ settings! {
     /// triggers truncation early. Entries that a replica still needs are kept, up to log_retain_bytes_max.
     log_truncate_bytes: ByteSize = ByteSize::of_u64(Settings::default().log_truncate_bytes);
     /// Maximum size of Raft log that a partition retains for lagging replicas. Replicas that are further behind receive
-    /// a snapshot.
+    /// a snapshot. Eight times as much is retained while one of the partition's nodes is in maintenance.
     log_retain_bytes_max: ByteSize = ByteSize::of_u64(Settings::default().log_retain_bytes_max);
     /// Memory per partition for log entries that followers may still need.
     log_cache_bytes: ByteSize = ByteSize::of(Settings::default().log_cache_bytes);

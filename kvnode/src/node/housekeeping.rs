@@ -21,6 +21,13 @@ const HOUSEKEEPING: Duration = Duration::from_secs(1);
 /// How often it is looked how full the disk is: a fast one takes a hundred MiB in that time.
 const DISK_POLL: Duration = Duration::from_millis(100);
 
+/// Notices when the node is first ready, also if nobody probes it then.
+pub(super) async fn await_readiness(router: Arc<Router>) {
+    while router.ready().is_err() {
+        tokio::time::sleep(HOUSEKEEPING).await;
+    }
+}
+
 /// Tells the core how much room the disk has, and writes out what memory holds where that is scarce.
 pub(super) async fn watch_disk(disk: Arc<DiskGuard>, database: Database, core: CoreHandle) {
     let checks = LogOnce::default();

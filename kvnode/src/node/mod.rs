@@ -355,6 +355,7 @@ impl Node {
             tasks.spawn(keep_credentials(credentials.clone(), alarms.clone(), view, router));
         }
         tasks.spawn(share_rate_limits(limiter.clone(), Arc::clone(&router)));
+        tasks.spawn(housekeeping::await_readiness(Arc::clone(&router)));
         tasks.spawn(keep_house(Arc::clone(&router), reporter.clone(), snapshots));
         #[cfg(feature = "faults")]
         if let Some(file) = config.hold_file {

@@ -22,7 +22,7 @@ mod silent;
 mod tests;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -105,6 +105,8 @@ pub struct Router {
     reads: Coalesced<Bytes, Result<(Stored, NodeId), RequestError>>,
     /// Questions how far the leader of a partition is.
     indexes: Coalesced<(PartitionId, NodeId), Option<LogIndex>>,
+    /// Whether the node has been ready since it started.
+    was_ready: AtomicBool,
 }
 
 impl Router {
@@ -126,6 +128,7 @@ impl Router {
             snapshots,
             reads,
             indexes,
+            was_ready: AtomicBool::new(false),
         }
     }
 
@@ -243,12 +246,15 @@ impl Router {
     pub fn ready(&self) -> Result<(), Vec<String>> {
         let view = self.view().ok_or_else(|| vec!["the cluster is not initialised".to_owned()])?;
         let groups = self.store.groups.load();
-        let local = |group| match groups.get(group).filter(|known| known.replica.is_some()) {
-            None => LocalGroup::Missing,
-            Some(known) if known.leader.is_none() => LocalGroup::Leaderless,
-            Some(_) => LocalGroup::Led,
+        let was_ready = self.was_ready.load(Ordering::Relaxed);
+        let local = |group| {
+            let known = groups.get(group)?;
+            Some(LocalGroup::of(known.leader.is_some(), &known.replica.as_ref()?.gate, was_ready))
         };
-        readiness::check(&view.state, self.node.id(), &self.peers.failing_for(), local)
+        let local = |group| local(group).unwrap_or(LocalGroup::Missing);
+        readiness::check(&view.state, self.node.id(), &self.peers.failing_for(), local)?;
+        self.was_ready.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Where a key lives; none before the node knows a cluster.

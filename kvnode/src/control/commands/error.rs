@@ -1,6 +1,7 @@
 //! The errors of operator commands.
 
 use kvcore::cluster::ClusterRefusal;
+use kvcore::decisions::maintenance::StillNeeded;
 use placement::{NodeId, NodeName};
 use thiserror::Error;
 
@@ -46,19 +47,13 @@ pub enum CommandError {
         /// Those that do not support it, or do not answer.
         nodes: Vec<NodeId>,
     },
-    /// Partitions would stop with a node, since others of their nodes are missing.
-    #[error(
-        "{partitions} partitions need {name} while these nodes are unavailable: {}. Start them \
-         first",
-        missing.join(", ")
-    )]
+    /// Partitions would stop with a node, since others of their nodes are missing or behind.
+    #[error("{} partitions need {name} while these nodes are {}", why.partitions, awaited(why))]
     Needed {
         /// The node.
         name: NodeName,
-        /// How many partitions.
-        partitions: usize,
-        /// Names of the nodes that are missing.
-        missing: Vec<String>,
+        /// What is in the way.
+        why: StillNeeded,
     },
     /// There is no plan to do something with.
     #[error("there is no plan")]
@@ -99,4 +94,15 @@ pub enum CommandError {
 
 fn listed(nodes: &[NodeId]) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
+fn awaited(why: &StillNeeded) -> String {
+    let list =
+        |names: &[NodeName]| names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ");
+    match why.behind.first().filter(|_| why.missing.is_empty()) {
+        Some(first) => {
+            format!("catching up: {}. Run `kvctl node wait {first}` first", list(&why.behind))
+        }
+        None => format!("unavailable: {}. Start them first", list(&why.missing)),
+    }
 }

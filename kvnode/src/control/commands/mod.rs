@@ -15,7 +15,7 @@ use kvcore::cluster::{
     ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, Health, PlanProposal,
     SettingsChange, returned, rollback_order,
 };
-use kvcore::decisions::maintenance::{self, StillNeeded};
+use kvcore::decisions::maintenance;
 use kvcore::report::{Part, Reports};
 use migration::PlanId;
 use placement::{Change, Epoch, NodeId, NodeName, NodeSpec, RingPlan, Weight};
@@ -329,13 +329,7 @@ pub async fn set_maintenance(
 ) -> Result<u32, CommandError> {
     let node = known(&*newest_view(service).await?, name)?;
     if on {
-        // Whoever was restarted before may be back without the others having heard of it.
-        shown(service, |state| maintenance::check(state, node).is_ok()).await;
-        let view = newest_view(service).await?;
-        if let Err(StillNeeded { partitions, missing }) = maintenance::check(&view.state, node) {
-            let missing = missing.iter().map(ToString::to_string).collect();
-            return Err(CommandError::Needed { name: name.clone(), partitions, missing });
-        }
+        await_others(service, name, node).await?;
     }
     order(service, ClusterCommand::SetMaintenance { node, on }, deadline).await?;
     shown(service, |state| state.maintenance.contains(&node) == on).await;
@@ -347,6 +341,33 @@ pub async fn set_maintenance(
             return Ok(u32::try_from(led).unwrap_or(u32::MAX));
         }
         sleep(LEAVE_POLL).await;
+    }
+}
+
+/// Waits briefly until the partitions can do without a node: one that was restarted before may be just about back.
+async fn await_others(
+    service: &dyn AdminService,
+    name: &NodeName,
+    node: NodeId,
+) -> Result<(), CommandError> {
+    let until = Instant::now() + VISIBLE_TIMEOUT;
+    let reports = || service.reports(true, Instant::now() + REPORT_TIMEOUT);
+    let mut first = reports().await;
+    let mut latest = first.clone();
+    loop {
+        let view = newest_view(service).await?;
+        match maintenance::check(&view.state, node, &first, &latest) {
+            Ok(()) => return Ok(()),
+            Err(why) if Instant::now() >= until => {
+                return Err(CommandError::Needed { name: name.clone(), why });
+            }
+            Err(_) => sleep(LEAVE_POLL).await,
+        }
+        latest = reports().await;
+        // A node that was silent at first may know of later commits.
+        for (node, report) in &latest {
+            first.entry(*node).or_insert_with(|| report.clone());
+        }
     }
 }
 

@@ -134,7 +134,7 @@ fn append(file: &PathBuf, line: &[u8]) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test]
     async fn calls_are_rejected_while_a_write_is_stuck() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("audit");
