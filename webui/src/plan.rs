@@ -35,7 +35,7 @@ fn preview(preview: &Preview) -> Markup {
     let (before, after) = (&preview.protection_before, &preview.protection_after);
     html! {
         p {
-            (counted(preview.copies, "replica")) " to transfer (minimum " (grouped(preview.copies_min))
+            (counted(preview.copies, "replica")) " to transfer (fewest possible: " (grouped(preview.copies_min))
             "), " (bytes(preview.bytes)) ", " (takes)
         }
         (loads(&preview.loads, None))

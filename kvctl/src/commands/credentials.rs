@@ -76,8 +76,8 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
             let made = Credentials::create(&dir, &nodes)?;
             let dir = dir.display();
             note(&format!(
-                "Copy {dir}/NAME to node NAME, and start the node with `kvnode --name NAME \
-                 --credentials DIR`. Then run: kvctl --credentials {dir} init\n{dir}/ca.key and \
+                "Copy {dir}/NAME to node NAME, and pass the copy's path to `kvnode --name NAME \
+                 --credentials`. Then run: kvctl --credentials {dir} init\n{dir}/ca.key and \
                  {dir}/admin.token grant full access: do not copy them to the nodes.\nThe cluster's endpoints are:"
             ));
             print_endpoints(&made)

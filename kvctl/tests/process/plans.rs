@@ -61,8 +61,8 @@ pub fn draft() -> Value {
 const SHOWN: &str = "\
 staged       join n4 in zone z1
 applies to   ring epoch 1, plan digest 18a2ac9a0637f81fc4325fbf0fc53ca1
-transfers    8 replicas to move (minimum 8), about 8.00 MiB
-primaries    4 to change (minimum 3)
+transfers    8 replicas to move (fewest possible: 8), about 8.00 MiB
+primaries    4 to change (fewest possible: 3)
 duration     about 2 s
 balance      replicas 1.00 -> 1.50, primaries 1.00 -> 1.00 (busiest node / mean)
 redundancy   3 replicas in 3 zones, tolerates the loss of any one zone
@@ -311,7 +311,7 @@ PLAN  PHASE   EPOCH  APPLIED               MOVES DONE  CHANGES
     let lines = [
         "plan         3: join n4 in zone z1\n",
         "epoch        1, the new ring is not published\n",
-        "moves        2 (minimum 8): 1 pending, 1 copying\n",
+        "moves        2 (fewest possible: 8): 1 pending, 1 copying\n",
         "copied       1.00 KiB of 2.00 KiB, 512 B/s, 2 s left\n",
         "5          n1    n4  copying  50%       2 s\n",
     ];
@@ -444,7 +444,7 @@ fn rings_of_made_up_nodes_are_compared_without_a_cluster() {
     let printed = stdout(&output);
     let heading = "\
 rings        epoch 1 -> 2, 120 -> 121 nodes, 4096 partitions x 3 replicas
-transfers    99 replicas move (minimum 99), 0.81% of all
+transfers    99 replicas move (fewest possible: 99), 0.81% of all
 ";
     assert!(printed.starts_with(heading), "{printed}");
     assert!(printed.contains("594.00 GiB of 72.00 TiB moves"), "{printed}");

@@ -71,8 +71,8 @@ fn told_to(local: &LocalNode, refusal: &ClusterRefusal) -> String {
             known.name
         ),
         (ClusterRefusal::NameTaken { .. }, None) => format!(
-            "the previous {name} does not count as down yet. This node can replace it a few seconds after it stops; \
-             if it is not a replacement, give this node another name"
+            "the previous {name} is not marked down yet, which happens a few seconds after its process stops. Then run \
+             `kvctl replace {name} --now`. If this node is not a replacement, give it another name"
         ),
         (ClusterRefusal::NameLeaving { .. }, _) => format!(
             "another {name} is down and still holds old replicas from a plan: evict it with \

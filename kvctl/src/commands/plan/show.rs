@@ -42,7 +42,7 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
         entry(
             "transfers",
             &format!(
-                "{} replicas to move (minimum {}), about {}",
+                "{} replicas to move (fewest possible: {}), about {}",
                 preview.copies_moved,
                 preview.copies_moved_min,
                 bytes(preview.bytes_moved)
@@ -51,7 +51,7 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
         entry(
             "primaries",
             &format!(
-                "{} to change (minimum {})",
+                "{} to change (fewest possible: {})",
                 preview.primaries_moved, preview.primaries_moved_min
             ),
         ),

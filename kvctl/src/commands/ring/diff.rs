@@ -215,13 +215,13 @@ impl Report {
             self.copies_per_partition,
         );
         let copies = format!(
-            "{} replicas move (minimum {}), {:.2}% of all",
+            "{} replicas move (fewest possible: {}), {:.2}% of all",
             difference.copies_moved,
             difference.copies_moved_min,
             self.share_moved * 100.0,
         );
         let primaries = format!(
-            "{} change (minimum {})",
+            "{} change (fewest possible: {})",
             difference.primaries_moved, difference.primaries_moved_min
         );
         let mut text = [
