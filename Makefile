@@ -70,7 +70,7 @@ unit: build
 # Real processes on loopback, few at a time: each test starts a cluster.
 processes: build
 	@scripts/setup chromium=chromium chromedriver=chromium-driver
-	KVNODE_PREVIOUS="$$(scripts/previous)" MOTO_SERVER="$$(scripts/moto)" \
+	KVNODE_PREVIOUS="$$(scripts/previous)" MOTO_SERVER="$$(scripts/moto)" PROXIES="$$(scripts/proxies)" \
 	  $(CARGO) test $(PROFILE) $(PROCESS) --test process -- --test-threads 3 $(FILTER)
 
 ## make one-unit NAME=...: run the unit and simulation tests whose names contain NAME.

@@ -43,6 +43,7 @@ mod one_zone;
 mod page;
 mod pinned;
 mod power_off;
+mod proxied;
 mod races;
 mod rate_limits;
 mod read_only;

@@ -4,7 +4,8 @@ use std::error::Error as _;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{Request, Response};
+use http::header::CONTENT_LENGTH;
+use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Full, Limited};
 use tokio::time::{Instant, timeout_at};
 
@@ -95,6 +96,10 @@ fn outgoing(pool: &NodePool, request: &Request<Bytes>) -> Request<Full<Bytes>> {
     *copy.method_mut() = request.method().clone();
     *copy.uri_mut() = request.uri().clone();
     *copy.headers_mut() = request.headers().clone();
+    // A proxy may pass the request on as HTTP/1.0, where an empty body needs its length too.
+    if request.body().is_empty() && matches!(*request.method(), Method::PUT | Method::POST) {
+        copy.headers_mut().insert(CONTENT_LENGTH, 0.into());
+    }
     pool.address(copy.headers_mut());
     copy
 }

@@ -124,7 +124,8 @@ fn summary(plan: &PlanRecord) -> String {
     if let Some(left) = plan.eta_ms {
         copied.push_str(&format!(", {}/s, {} left", bytes(plan.bytes_per_second), span(left)));
     }
-    let moves = format!("{} (fewest possible: {}): {}", plan.moves.len(), plan.copies_min, plan.stages());
+    let moves =
+        format!("{} (fewest possible: {}): {}", plan.moves.len(), plan.copies_min, plan.stages());
     let mut text = [
         entry("plan", &format!("{}: {}", plan.id, purpose(plan))),
         entry("phase", &phase),

@@ -189,6 +189,8 @@ async fn begin(
     let headers = [
         (CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE_EVENTS)),
         (CACHE_CONTROL, HeaderValue::from_static("no-store")),
+        // Without this, nginx holds events back until its buffer is full.
+        (http::HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no")),
     ];
     Ok((headers, Body::from_stream(events)).into_response())
 }

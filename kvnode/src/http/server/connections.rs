@@ -33,7 +33,7 @@ use crate::frontend::limits::{
 use crate::frontend::quotas::{ConnectionQuotas, Quota};
 use crate::frontend::rejection::refuse;
 use crate::observability::log_once::LogOnce;
-use crate::observability::metrics::Closed;
+use crate::observability::metrics::{Closed, Operation};
 
 /// Pings on a silent HTTP/2 connection, and how long their answers may take.
 const HTTP2_PING: Duration = Duration::from_secs(20);
@@ -263,11 +263,18 @@ async fn connection(
     }
 }
 
-/// Whether nobody can tell if a body follows: hyper takes it that none does, and a value would be lost.
+/// Whether nobody can tell if a body follows: hyper takes it that none does, and a value would be lost. Proxies
+/// send requests without a body in this form, so those that usually have none are exempt.
 fn lacks_length(request: &Request<Incoming>) -> bool {
+    let needs_body = || {
+        let operation = Operation::on_key(request.method(), request.uri().query());
+        request.uri().path() != WATCH_PATH
+            && !matches!(operation, Operation::Increment | Operation::Touch)
+    };
     request.version() == Version::HTTP_10
         && matches!(*request.method(), Method::PUT | Method::POST)
         && !request.headers().contains_key(CONTENT_LENGTH)
+        && needs_body()
 }
 
 /// An answer without a look at the request, after which the connection ends.
