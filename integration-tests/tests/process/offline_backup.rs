@@ -194,7 +194,9 @@ async fn a_directory_is_read_without_its_small_files_and_without_its_log() -> an
     }
     let made = backup(&directories(&cluster), &[])?;
     let said = stderr(&made.1);
-    ensure!(["FORMAT", "CURRENT", ".log"].iter().all(|file| said.contains(file)), "{said}");
+    ensure!(said.contains("FORMAT") && said.contains("CURRENT"), "{said}");
+    // The log is named only if the node had marked it before the kill.
+    ensure!(said.contains(".log") || said.contains("no WAL files"), "{said}");
     check_has(&made, "v", KEYS).await?;
     cluster.finish()
 }
