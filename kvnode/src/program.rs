@@ -17,6 +17,7 @@ use tokio::sync::watch;
 
 use crate::config;
 use crate::config::{Config, ConfigError, DescriptorShares, HostPort, Invocation, Machine};
+use crate::control::registration::RegistrationState;
 use crate::frontend::rejection::chain;
 use crate::frontend::state::Frontend;
 use crate::http::{App, AuditLog, HttpSecurity, HttpServer, serve};
@@ -234,6 +235,7 @@ async fn serve_until_stopped(
         }
         () = node.departed() => {
             tracing::info!("stopping: this node has left its cluster");
+            warn_of_replicas_left(&node);
             tokio::select! {
                 () = node.give_space_back() => {}
                 name = either(&mut terminate, &mut interrupt) => {
@@ -309,11 +311,29 @@ fn log_sizing(config: &Config, machine: &Machine) {
 
 fn tell_started(node: &Node, client_address: SocketAddr, redis_address: Option<SocketAddr>) {
     let epoch = node.view().load().map(|view| view.epoch().get());
-    let of_partition = |it: &(GroupId, _, _)| it.0.partition().is_some();
-    let replicas = node.groups().load().local().filter(of_partition).count();
+    let replicas = replicas(node);
     let peer_address = node.peer_address();
     let redis_address = redis_address.map(tracing::field::display);
     tracing::info!(epoch, %client_address, %peer_address, redis_address, replicas, "started");
+}
+
+fn replicas(node: &Node) -> usize {
+    let of_partition = |it: &(GroupId, _, _)| it.0.partition().is_some();
+    node.groups().load().local().filter(of_partition).count()
+}
+
+/// A drain leaves no replica, unless it is known only from another node's later disk snapshot.
+fn warn_of_replicas_left(node: &Node) {
+    let is_drained =
+        node.info().registration_state == RegistrationState::Departed { is_lost: false };
+    if let count @ 1.. = replicas(node)
+        && is_drained
+    {
+        tracing::error!(
+            "this node still holds {count} replicas, which may have writes that the cluster lacks. If the cluster \
+             was restored from disk snapshots, keep this data directory and save them with `kvnode backup --partial`"
+        );
+    }
 }
 
 fn credentials(config: &Config) -> Result<Option<Credentials>, CredentialsError> {

@@ -1,15 +1,20 @@
 //! A cluster is restored from disk snapshots that were taken during a plan.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::ensure;
 use integration_tests::cluster::{Cluster, READY_DEADLINE};
-use integration_tests::plans::{PLAN_DEADLINE, finish, kvctl_ok, serve, wait_check, wait_plan};
+use integration_tests::plans::{PLAN_DEADLINE, kvctl_ok, serve, wait_check, wait_plan};
+use integration_tests::wait::{hold, wait_for};
 use kvapi::plans::{MoveRecord, MoveStage};
 
 use crate::histories::{KEYS, count, fill, start};
 use crate::identities::{wait_alarm, wait_values};
 use crate::offline_backup::{backup, restored};
+
+/// Old replicas get entries in batches, a second late, and then learn that they are committed.
+const LEARNER_DELAY: Duration = Duration::from_secs(3);
 
 /// Three nodes with the value `old`, and a fourth beside n1.
 async fn with_a_spare() -> anyhow::Result<Cluster> {
@@ -43,6 +48,7 @@ async fn the_end_of_a_grace_period_deletes_no_write_that_only_the_drained_node_h
     serve(&cluster, 0).await?;
     snapshot(&cluster, &[1, 2, 3], snapshots.path()).await?;
     fill(&cluster, "lost").await?;
+    hold(LEARNER_DELAY).await;
     snapshot(&cluster, &[0], snapshots.path()).await?;
     restore(&cluster, snapshots.path())?;
 
@@ -71,7 +77,7 @@ async fn the_end_of_a_grace_period_deletes_no_write_that_only_the_drained_node_h
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_ring_that_only_a_later_snapshot_has_gives_way_to_the_majoritys() -> anyhow::Result<()> {
+async fn a_plan_that_only_a_later_snapshot_has_runs_to_its_end() -> anyhow::Result<()> {
     let (cluster, snapshots) = (with_a_spare().await?, tempfile::tempdir()?);
     snapshot(&cluster, &[0, 1, 2], snapshots.path()).await?;
     serve(&cluster, 0).await?;
@@ -83,12 +89,12 @@ async fn a_ring_that_only_a_later_snapshot_has_gives_way_to_the_majoritys() -> a
     cluster.node(3).start()?;
     wait_alarm(&cluster, 0, "history-differs", "kvctl scrub --repair n4").await?;
     kvctl_ok(&cluster, &["scrub", "--repair", "n4", "--yes"]).await?;
-    wait_check(&cluster, READY_DEADLINE).await?;
-
-    // The same plan runs again.
-    serve(&cluster, 0).await?;
-    finish(&cluster, 0).await?;
+    wait_for("the membership service to know the plan", READY_DEADLINE, async || {
+        kvctl_ok(&cluster, &["migrate", "end-grace", "--yes"]).await.map_err(|it| format!("{it:#}"))
+    })
+    .await?;
     ensure!(cluster.node(0).ended(PLAN_DEADLINE).await?.success());
+    wait_check(&cluster, PLAN_DEADLINE).await?;
     wait_values(&[cluster.node(3)], "old").await?;
     cluster.finish()
 }

@@ -123,6 +123,10 @@ fn change_plans(
         ClusterCommand::RecoverPartitions(order) => {
             recovery::recover_in_order(state, revision, &order)
         }
+        ClusterCommand::KeepLaterRing(lost) => {
+            keep_later_ring(state, *lost);
+            Ok(ClusterOutcome::Done)
+        }
         ClusterCommand::Overtake => {
             // Nodes may hold replicas and tombstones of the lost history, so its IDs are not used again.
             if state.overtaken_at != state.revision {
@@ -136,6 +140,26 @@ fn change_plans(
         | ClusterCommand::Truncate { .. }
         | ClusterCommand::Advance { .. } => Ok(ClusterOutcome::Done),
     }
+}
+
+/// What operators have set since the restore stays: a revoked token must not return.
+fn keep_later_ring(state: &mut ClusterState, lost: ClusterState) {
+    let continues = lost.cluster == state.cluster && lost.recoveries == state.recoveries;
+    if !continues || lost.epoch() <= state.epoch() || lost.check().is_err() {
+        return;
+    }
+    *state = ClusterState {
+        revision: state.revision,
+        directory_revision: state.directory_revision.max(lost.directory_revision) + 1,
+        next_replica: state.next_replica.max(lost.next_replica),
+        next_plan: state.next_plan.max(lost.next_plan),
+        level: state.level.max(lost.level),
+        overtaken_at: state.overtaken_at,
+        settings: state.settings.clone(),
+        rate_limits: std::mem::take(&mut state.rate_limits),
+        access_tokens: std::mem::take(&mut state.access_tokens),
+        ..lost
+    };
 }
 
 /// Later commands may be such that only programs of this level know them.

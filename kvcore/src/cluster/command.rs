@@ -12,7 +12,7 @@ use super::access_tokens::{AccessToken, AccessTokenId};
 use super::rate_limits::RateLimit;
 use super::recovery::RecoveryOrder;
 use super::settings::SettingsChange;
-use super::state::{Health, Registration};
+use super::state::{ClusterState, Health, Registration};
 use crate::ids::LogIndex;
 use crate::level::Level;
 
@@ -153,6 +153,8 @@ pub enum ClusterCommand {
     RecoverPartitions(RecoveryOrder),
     /// Raise the revision, so that this history replaces a view from a lost one.
     Overtake,
+    /// Take the ring, the nodes and the plans from a lost history's view with a later ring. Nodes have acted on them.
+    KeepLaterRing(Box<ClusterState>),
 }
 
 impl ClusterCommand {
@@ -185,7 +187,8 @@ impl ClusterCommand {
             | Self::SetUpAccess { .. }
             | Self::CreateAccessToken { .. }
             | Self::RevokeAccessToken(_)
-            | Self::Overtake => {}
+            | Self::Overtake
+            | Self::KeepLaterRing(_) => {}
         }
     }
 
@@ -201,7 +204,7 @@ impl ClusterCommand {
             | Self::SetUpAccess { .. }
             | Self::CreateAccessToken { .. }
             | Self::RevokeAccessToken(_) => Level::FOURTH,
-            Self::RecoverPartitions(_) | Self::Overtake => Level::EIGHTH,
+            Self::RecoverPartitions(_) | Self::Overtake | Self::KeepLaterRing(_) => Level::EIGHTH,
             Self::Apply(proposal) if proposal.kind == PlanKind::Repair => Level::SECOND,
             Self::Configure(change) => change.since(),
             Self::Register(_)

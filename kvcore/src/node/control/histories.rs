@@ -3,6 +3,8 @@
 //! A node that would lose data by a view does not adopt the view. It is fenced instead, and its directory keeps the
 //! history that the data belongs to.
 
+use std::sync::Arc;
+
 use placement::{NodeId, PartitionId};
 
 use super::Control;
@@ -133,7 +135,8 @@ impl<R> Control<R> {
     }
 
     /// After a restore from disk snapshots, a node may have a view that group 0's log no longer leads to. Its leader
-    /// then raises the revision until every node takes the real state for newer.
+    /// then raises the revision until every node takes the real state for newer. If that view has spread with a later
+    /// ring, groups may have moved already, so the state follows it.
     pub(super) fn overtake_lost_views(&mut self, turn: &mut Turn<'_, R>) {
         let Some(replica) = self.group0() else { return };
         let is_idle = replica.raft.leads_with_authority()
@@ -143,6 +146,13 @@ impl<R> Control<R> {
         else {
             return;
         };
+        let has_later_ring = |view: &&Arc<ClusterState>| {
+            view.epoch() > state.epoch() && view.recoveries == state.recoveries
+        };
+        if let Some(lost) = self.host.view.as_ref().filter(has_later_ring) {
+            let command = ClusterCommand::KeepLaterRing(Box::new(ClusterState::clone(lost)));
+            return self.propose(command, turn);
+        }
         let heard = state.nodes.keys().filter(|node| self.host.peers.is_fit(**node, turn.now));
         let heard = heard.filter_map(|node| self.host.peers.last_heartbeat(*node));
         let own = self.host.view.iter().map(|view| (view.revision, view.epoch()));
