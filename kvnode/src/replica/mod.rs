@@ -6,4 +6,5 @@ pub(crate) mod merge;
 mod overload;
 pub(crate) mod scan;
 pub(crate) mod sizes;
+mod staleness;
 pub(crate) mod store;

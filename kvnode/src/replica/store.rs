@@ -14,7 +14,7 @@ use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::partition::WriteOutcome;
 use kvcore::partition::{Command, RecordHead};
 use kvcore::read_gate::{ReadGate, ReadTicket};
-use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Reply, Time};
+use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Reply};
 use metrics::{Counter, counter};
 use placement::{NodeId, PartitionId};
 use storage::{CacheAnswer, Database, StorageError, chain};
@@ -23,6 +23,7 @@ use tokio::time::timeout_at;
 
 use super::scan::Listings;
 use super::sizes::check_key;
+use super::staleness::AsOf;
 use crate::core_handle::groups::{GroupTable, LocalReplica};
 use crate::core_handle::{Answered, CoreHandle, ReplyTo, Reservation, refusal_of};
 use crate::observability::hot_keys::HotKeys;
@@ -149,26 +150,6 @@ pub(crate) fn expires_ms(record: &Bytes) -> u64 {
 /// What readers see of a stored record at a time of its partition.
 fn live_at(clock_ms: u64, record: Option<Bytes>) -> Option<Bytes> {
     record.filter(|record| expires_ms(record) > clock_ms)
-}
-
-/// How new a replica was when a stale read began.
-struct AsOf {
-    gate: Arc<ReadGate>,
-    /// On a leader under its lease: nothing is newer.
-    ticket: Option<ReadTicket>,
-    complete_at: Option<Time>,
-}
-
-impl AsOf {
-    /// The most milliseconds that the value is old, now that it was read.
-    fn age_ms(&self) -> Option<u64> {
-        let now = clock::now();
-        if self.ticket.as_ref().is_some_and(|ticket| self.gate.still_held(ticket, now)) {
-            return Some(0);
-        }
-        let age = now.since(self.complete_at?);
-        Some(u64::try_from(age.as_millis()).unwrap_or(u64::MAX).saturating_add(1))
-    }
 }
 
 impl LocalStore {
