@@ -87,7 +87,7 @@ async fn a_plan_that_only_a_later_snapshot_has_runs_to_its_end() -> anyhow::Resu
     (0..3).try_for_each(|it| cluster.node(it).start())?;
     wait_values(&[cluster.node(0)], "old").await?;
     cluster.node(3).start()?;
-    wait_alarm(&cluster, 0, "history-differs", "kvctl scrub --repair n4").await?;
+    wait_alarm(&cluster, 0, "history-differs", "service and partitions 0, 1, 2, 3").await?;
     kvctl_ok(&cluster, &["scrub", "--repair", "n4", "--yes"]).await?;
     wait_for("the membership service to know the plan", READY_DEADLINE, async || {
         kvctl_ok(&cluster, &["migrate", "end-grace", "--yes"]).await.map_err(|it| format!("{it:#}"))

@@ -9,6 +9,7 @@ use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_p
 use integration_tests::plans::kvctl_ok;
 use integration_tests::wait::wait_for;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::histories::{KEYS, count, fill};
@@ -35,13 +36,14 @@ async fn metrics(cluster: &Cluster) -> anyhow::Result<String> {
 async fn a_node_serves_and_stops_although_nobody_reads_its_log() -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
     let prelude = "mkfifo unread; exec 2<>unread";
-    let cluster = start_after(prelude, directory.path(), &["--log-level=trace"]).await?;
+    let cluster = start_after(prelude, directory.path(), &["--log-level=debug"]).await?;
     wait_for("lines to be dropped", READY_DEADLINE, async || {
         let round = async {
-            fill(&cluster, "v").await?;
-            // Each connection that is not a peer is logged.
+            // Each malformed request is logged.
             for _ in 0..1000 {
-                TcpStream::connect(cluster.node(0).peer_address()).await?;
+                let mut stream = TcpStream::connect(cluster.node(0).client_address()).await?;
+                stream.write_all(b"GET / nonsense\r\n\r\n").await?;
+                stream.read_to_end(&mut Vec::new()).await?;
             }
             metrics(&cluster).await
         };
