@@ -263,8 +263,9 @@ fn a_node_that_was_given_up_deposes_no_leader() {
     view.departed.insert(node_id(lost), Departure { name, is_lost: true, epoch: view.epoch() });
     view.revision = Revision(1000);
     trio.tell(leader, Event::AdoptView(Arc::new(view)));
-    let heartbeat = message(MessageType::MsgHeartbeat, |it| it.term = 99);
-    deliver(&mut trio, group(), lost, leader, heartbeat);
+    // A leader's messages would also wait for a comparison of the logs.
+    let response = message(MessageType::MsgHeartbeatResponse, |it| it.term = 99);
+    deliver(&mut trio, group(), lost, leader, response);
     assert_eq!(trio.leader(group()), Some(leader));
 }
 
