@@ -161,7 +161,14 @@ impl<R> Control<R> {
                 && revision >= state.overtaken_at
                 && (revision > state.revision || epoch > state.epoch())
         };
-        if heard.map(|it| (it.revision, it.epoch)).chain(own).any(is_lost) {
+        // Nodes adopt only a higher revision, so drawing level with a lost view is not enough.
+        let marks = |it: &ClusterState| (it.overtaken_at, it.directory_revision);
+        let is_level = self
+            .host
+            .view
+            .as_ref()
+            .is_some_and(|view| view.revision == state.revision && marks(view) != marks(state));
+        if is_level || heard.map(|it| (it.revision, it.epoch)).chain(own).any(is_lost) {
             self.propose(ClusterCommand::Overtake, turn);
         }
     }
