@@ -353,3 +353,19 @@ fn retained_bytes_max<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> u64 {
         1
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_condition_waits_for_the_clock_where_values_expire() {
+        let needs_time = |condition, has_endings| {
+            let work = Work::Partition(Command::Delete { key: "k".into(), condition });
+            Waiting::<()> { commands: [(work, None)].into(), not_before: Time::ZERO }
+                .needs_time(has_endings)
+        };
+        assert!(needs_time(Condition::Absent, true));
+        assert!(!needs_time(Condition::Absent, false) && !needs_time(Condition::Always, true));
+    }
+}
