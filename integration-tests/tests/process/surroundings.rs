@@ -1,7 +1,7 @@
 //! What surrounds the process fails: nobody reads its log, or it has few file descriptors.
 
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::ensure;
@@ -21,8 +21,9 @@ async fn start_after(prelude: &str, directory: &Path, flags: &[&str]) -> anyhow:
     let script = directory.join("kvnode");
     std::os::unix::fs::symlink(find_program("kvnode", "KVNODE")?, directory.join("real"))?;
     let text = format!("#!/bin/sh\ncd \"$(dirname \"$0\")\"\n{prelude}\nexec ./real \"$@\"\n");
-    std::fs::write(&script, text)?;
-    std::fs::set_permissions(&script, PermissionsExt::from_mode(0o755))?;
+    // A file that this process had open for writing while another test forked could not be executed.
+    let write = r#"printf %s "$1" >"$0" && chmod +x "$0""#;
+    ensure!(Command::new("sh").args(["-c", write]).arg(&script).arg(text).status()?.success());
     let (program, arguments) = (Some(script), flags.iter().map(ToString::to_string).collect());
     let options = ClusterOptions { nodes: 1, program, arguments, ..Default::default() };
     Cluster::start(ClusterOptions { is_secure: false, ..options }).await
