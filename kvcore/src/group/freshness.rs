@@ -90,10 +90,12 @@ impl Freshness {
         self.proven.get_or_insert((at, last));
     }
 
-    /// Forgets what followers answered to the leader of another term.
+    /// Forgets what followers answered to the leader of another term, and that leader's last index: the log may be
+    /// shorter now, and an idle group would never get there.
     fn begin(&mut self, term: Term) {
         if self.term != term {
             self.followers.clear();
+            self.proven = None;
             self.term = term;
         }
     }
@@ -191,10 +193,10 @@ impl Freshness {
         if beat.term != raft.term() {
             return;
         }
+        self.begin(beat.term);
         if !beat.is_answer && raft.raw.raft.leader_id == beat.from.get() {
             self.heartbeat(beat, now);
         } else if beat.is_answer && raft.is_leader() {
-            self.begin(beat.term);
             let configuration = &raft.raw.store().record.configuration;
             self.answer(beat, raft.id, configuration, now);
         }
