@@ -18,8 +18,13 @@ const DRAWS_MAX: usize = 20;
 impl World {
     /// Loses several nodes at once for good, if the others have everything that is known to be committed.
     pub(super) fn lose_majority(&mut self) {
+        // Those who are left recover by the level that they know.
+        let is_upgraded = |node| self.view_of(node).is_none_or(|view| view.level == Level::NEWEST);
         let level = self.oracle.cluster().map(|state| state.level);
-        if level != Some(Level::NEWEST) || !self.losses_are_repaired() {
+        if level != Some(Level::NEWEST)
+            || !(0..self.nodes.len()).all(is_upgraded)
+            || !self.losses_are_repaired()
+        {
             return;
         }
         let groups: Vec<GroupId> = self.founding.groups().collect();

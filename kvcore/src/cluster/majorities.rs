@@ -64,7 +64,7 @@ impl ClusterState {
     /// Whom a partition needs that may have lost its majority; none if it has one. While its voters are swapped, it needs
     /// a majority of the new ones as well: only a replica can tell whether that has begun. Earlier versions did not
     /// think of it.
-    pub(super) fn needed_by(&self, partition: PartitionId) -> Option<Vec<Member>> {
+    pub(crate) fn needed_by(&self, partition: PartitionId) -> Option<Vec<Member>> {
         let swaps = self.swaps().filter(|(_, moved)| moved.partition == partition);
         self.needed_during(partition, swaps.collect())
     }

@@ -60,6 +60,9 @@ pub fn findings(state: &ClusterState, reports: &Reports) -> Findings {
         gone.extend(down);
         match group.partition() {
             Some(partition) => {
+                // Group 0 cannot know how far a swap has come, and asks for all who may still vote.
+                let may_vote = state.needed_by(partition).into_iter().flatten().map(|it| it.node);
+                gone.extend(may_vote.filter(|node| !is_live(*node) && !state.is_barred(*node)));
                 partitions.insert(partition, newest_replica(state, reports, partition));
             }
             None => group0 = newest_state(reports),

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal};
+use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, Health};
+use kvcore::faults::Hold;
 use kvcore::{Event, GroupId, Reply};
 use migration::Step;
 use placement::{Change, NodeId, PartitionId};
@@ -119,4 +120,21 @@ fn group_0_goes_on_from_one_node_and_the_others_follow_it() {
     stage.await_end(plan);
     assert_eq!(stage.voters().len(), 3);
     stage.ends_well();
+}
+
+#[test]
+fn a_recovery_during_a_swap_also_evicts_the_old_voter_that_has_died() {
+    let mut stage = Stage::with(Setup { founders: 3, spares: 2, ..Setup::scripted(1) });
+    stage.hold(Some(Hold::At(Step::Swapping)));
+    stage.plan(&[stage.replace(0, 3), stage.replace(1, 4)]);
+    stage.await_step(Step::Swapping);
+    let mut state = ClusterState::clone(&stage.cluster());
+    for node in [0, 3, 4] {
+        state.nodes.get_mut(&stage.id(node)).expect("it is registered").health = Health::Down;
+    }
+    // The replicas finish the swap, and group 0 does not hear of it.
+    stage.hold(None);
+    stage.await_step(Step::Serving);
+    let found = stage.world.findings(&state, &[1, 2]);
+    assert_eq!(found.gone, stage.ids(&[0, 3, 4]));
 }
