@@ -68,6 +68,7 @@ impl Live {
                 replication_factor: ReplicationFactor::DEFAULT,
                 vnodes_per_node: 4,
                 policy: TokenPolicy::Balanced,
+                election_timeout_ms: None,
             };
             let founded = node.init(vec![peer_address.to_string()], options).await;
             founded.expect("a node can found a cluster of its own");

@@ -168,6 +168,7 @@ struct Disk {
     tombstones: Vec<(GroupId, ReplicaId)>,
     cluster: Option<Arc<ClusterState>>,
     view: Option<Arc<ClusterState>>,
+    election_timeout: Option<Duration>,
 }
 
 impl Disk {
@@ -190,6 +191,7 @@ impl Disk {
             tombstones: self.tombstones.clone(),
             cluster: self.cluster.clone(),
             view: self.view.clone(),
+            election_timeout: self.election_timeout,
             ..Boot::default()
         }
     }
@@ -311,6 +313,7 @@ impl Store for Disk {
                     change.apply_to(Arc::make_mut(state)).expect("it goes on from there");
                 }
                 WriteOp::View { state } => self.view = Some(state),
+                WriteOp::ElectionTimeout { timeout } => self.election_timeout = Some(timeout),
             }
         }
         Ok(())

@@ -209,6 +209,11 @@ impl Cluster {
         self.nodes[index].set_environment(environment);
     }
 
+    /// Puts a node in another zone, from its next start on.
+    pub fn set_zone(&mut self, index: usize, zone: &str) {
+        zone.clone_into(&mut self.nodes[index].zone);
+    }
+
     /// Gives a node other seeds, from its next start on.
     pub fn set_seeds(&mut self, index: usize, seeds: &[String]) {
         let arguments = self.arguments_with(seeds);

@@ -82,6 +82,8 @@ pub enum Cut {
     Mute,
     /// It is cut off from one zone, and the third reaches both.
     Partial,
+    /// One of its nodes is cut off from one other node.
+    Pair,
     /// It is cut off again and again, for about as long as an election takes.
     Flapping,
     /// One packet in twenty is lost, everywhere.
@@ -94,13 +96,14 @@ pub enum Cut {
 
 impl Cut {
     /// Every kind.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Zone,
         Self::Outbound,
         Self::Inbound,
         Self::Deaf,
         Self::Mute,
         Self::Partial,
+        Self::Pair,
         Self::Flapping,
         Self::Lossy,
         Self::Slow,
@@ -283,7 +286,8 @@ impl<'a> Nemesis<'a> {
     /// their nodes.
     async fn cut(&mut self, cut: Cut, keys: &HotKeys, running: &[usize]) -> anyhow::Result<()> {
         let cluster = self.cluster;
-        let struck = &cluster.node(self.leader(keys).await?).zone;
+        let leader = self.leader(keys).await?;
+        let struck = &cluster.node(leader).zone;
         let asked = running.iter().find(|node| cluster.node(**node).zone != *struck);
         let asked = *asked.context("there is one zone")?;
         cluster.note(&format!("around {struck}, asking {}", cluster.node(asked).name))?;
@@ -301,6 +305,9 @@ impl<'a> Nemesis<'a> {
                 let is_third =
                     |it: &Node| it.zone != *struck && it.zone != cluster.node(asked).zone;
                 Outage::cut(&zone, &cluster.hosts(is_third)?)?
+            }
+            Cut::Pair => {
+                Outage::cut(&[cluster.node(leader).host()?], &[cluster.node(asked).host()?])?
             }
             Cut::Lossy => sound.lose(&all, &all, Packets::Percent(5))?,
             Cut::Flapping => {
@@ -322,11 +329,29 @@ impl<'a> Nemesis<'a> {
         if cluster.nodes().iter().all(|it| it.is_started() || it.zone == *struck) {
             self.wait_recovered(keys, asked).await?;
         }
+        if matches!(cut, Cut::Pair | Cut::Partial) && cluster.nodes().iter().all(Node::is_started) {
+            self.wait_relayed(keys, leader).await?;
+        }
         if cut == Cut::Crash {
             self.cut_power(&[asked])?;
             cluster.node(asked).start()?;
         }
         ensure!(outage.heal()? > 0, "no packet has met it");
+        Ok(())
+    }
+
+    /// A node that is cut from some others serves through a relay, and `status` says so on every node.
+    async fn wait_relayed(&self, keys: &HotKeys, node: usize) -> anyhow::Result<()> {
+        self.wait_recovered(keys, node).await?;
+        for asked in self.cluster.running() {
+            wait_for("the advice to fix the network", RECOVERY_DEADLINE, async || {
+                let status =
+                    self.cluster.status(asked).await.map_err(|error| format!("{error:#}"))?;
+                let hint = status.hint.unwrap_or_default();
+                hint.starts_with("fix the network between").then_some(()).ok_or(hint)
+            })
+            .await?;
+        }
         Ok(())
     }
 

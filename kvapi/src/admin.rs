@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 use crate::kv::Health;
 use crate::plans::PlanSummary;
 use crate::schemas::Name;
-use crate::upkeep::UpgradeStatus;
+use crate::upkeep::{TimingStatus, UpgradeStatus};
 
 /// Path of [`NodeInfo`].
 pub const NODE_PATH: &str = "/v1/admin/node";
@@ -83,6 +83,9 @@ pub struct NodeInfo {
     pub partitions: u32,
     /// Number of partitions that the node leads.
     pub leaders: u32,
+    /// Number of its voting replicas that know no leader, or have not caught up since the node started.
+    #[serde(default)]
+    pub replicas_not_ready: u32,
     /// The node's replicas, if they were requested or there are only a few.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<Vec<ReplicaInfo>>,
@@ -165,6 +168,10 @@ pub struct InitRequest {
     #[serde(default)]
     #[schema(value_type = String, pattern = "^(balanced|random)$")]
     pub policy: TokenPolicy,
+    /// The election timeout in milliseconds; 800 if omitted. It can be changed later.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 800, maximum = 20_000)]
+    pub election_timeout_ms: Option<u64>,
 }
 
 impl InitRequest {
@@ -176,6 +183,7 @@ impl InitRequest {
             replication_factor: Self::replication_factor_default(),
             vnodes_per_node: Self::vnodes_per_node_default(),
             policy: TokenPolicy::default(),
+            election_timeout_ms: None,
         }
     }
 
@@ -256,6 +264,9 @@ pub struct ClusterStatus {
     /// The active alarms of all nodes, without duplicates.
     #[serde(default)]
     pub alarms: Vec<Alarm>,
+    /// Slow disks, slow links and clock changes.
+    #[serde(default)]
+    pub timing: TimingStatus,
     /// The suggested next step, if any.
     #[serde(default)]
     pub hint: Option<String>,

@@ -73,3 +73,28 @@ pub struct UpgradeStatus {
     #[schema(value_type = Vec<String>)]
     pub waiting_for: Vec<NodeName>,
 }
+
+/// Slow disks, slow links and clock changes, as the nodes have measured them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TimingStatus {
+    /// The cluster's election timeout in milliseconds.
+    pub election_timeout_ms: u64,
+    /// Descriptions of the disks and links that are too slow for the election timeout.
+    pub slow: Vec<String>,
+    /// A longer election timeout that suits them, in milliseconds.
+    pub recommended_election_timeout_ms: Option<u64>,
+    /// Descriptions of recent jumps of the nodes' clocks.
+    pub clock_changes: Vec<String>,
+    /// Number of partitions whose time is ahead of the nodes' clocks.
+    pub partitions_ahead: u32,
+    /// By how many milliseconds they are ahead, at most.
+    pub partitions_ahead_ms: u64,
+}
+
+impl TimingStatus {
+    /// The command that sets the recommended election timeout. It waits for several slow syncs.
+    pub fn recommended_command(&self) -> Option<String> {
+        let seconds = self.recommended_election_timeout_ms? / 1000;
+        Some(format!("kvctl settings --election-timeout {seconds}s --timeout 1m"))
+    }
+}

@@ -125,6 +125,16 @@ pub fn printable(bytes: &[u8]) -> String {
     text
 }
 
+/// A time for people: seconds, minutes, hours or days.
+pub fn span(milliseconds: u64) -> String {
+    match milliseconds.div_ceil(1000) {
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds.div_ceil(60)),
+        seconds @ 7200..172_800 => format!("{:.1} h", seconds as f64 / 3600.0),
+        seconds => format!("{} days", (seconds as f64 / 8640.0).round() / 10.0),
+    }
+}
+
 /// A number with its noun, such as `1 zone` or `3 zones`.
 pub fn count(number: impl Into<u64>, thing: &str) -> String {
     match number.into() {

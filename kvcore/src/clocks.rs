@@ -2,18 +2,30 @@
 //!
 //! Heartbeats go both ways: each returns when the last one of its receiver was sent, on the receiver's own clock,
 //! and for how long that was held. So the receiver knows the round trip, and the sender's wall clock to half of it.
+//!
+//! All clocks may be wrong together, and what has expired cannot be brought back. So a leap forward counts only after it
+//! has lasted a minute.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use placement::NodeId;
+use serde::{Deserialize, Serialize};
 
 use crate::message::ClockSample;
 use crate::time::Time;
 
-/// Samples of longer round trips are not taken unless there is none: something was paused.
-const ROUND_TRIP_MAX: Duration = Duration::from_millis(200);
+/// A sample whose round trip is so much longer than the link's is not taken unless there is none: something was paused.
+const DELAY_MAX: Duration = Duration::from_millis(200);
+/// A link's round trip is the shortest of so many.
+const ROUND_TRIPS: usize = 8;
+/// A clock that changes by more than this between two readings has stepped.
+const STEP_MS: u64 = 2000;
+/// A step forward counts after this time.
+const LEAP_COUNTS_AFTER: Duration = Duration::from_secs(60);
+/// A step is reported for this time.
+const STEP_REPORTED_FOR: Duration = Duration::from_secs(3600);
 
 /// Within this time all nodes that live have told what time it is.
 const ROUND: Duration = Duration::from_secs(2);
@@ -40,11 +52,33 @@ impl ClusterClock {
     }
 }
 
+/// A sudden change of a wall clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockStep {
+    /// By how many milliseconds; negative if back.
+    pub by_ms: i64,
+    /// What became of it.
+    pub outcome: StepOutcome,
+}
+
+/// What became of a [`ClockStep`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StepOutcome {
+    /// It has not lasted long enough to count.
+    Pending,
+    /// It ended before it counted.
+    Ignored,
+    /// The node goes by the new time.
+    Accepted,
+}
+
 /// The wall clocks of a cluster, as one node sees them.
 #[derive(Debug, Default)]
 pub(crate) struct Clocks {
-    /// This node's own, and when it was read.
+    /// This node's own as far as it counts, and when it was read.
     own: (u64, Time),
+    /// Its last step, and when that was first seen.
+    step: Option<(ClockStep, Time)>,
     others: BTreeMap<NodeId, Other>,
     /// When another node was asked for the first time, or when the first answered.
     began: Option<Time>,
@@ -56,16 +90,60 @@ struct Other {
     last: Option<(Time, Time)>,
     /// By how many milliseconds its wall clock is ahead of this node's monotonic one.
     ahead_ms: Option<i128>,
+    round_trips: VecDeque<Duration>,
 }
 
 impl Clocks {
     pub fn new(unix_ms: u64, now: Time) -> Self {
-        Self { own: (unix_ms, now), others: BTreeMap::new(), began: None }
+        Self { own: (unix_ms, now), step: None, others: BTreeMap::new(), began: None }
     }
 
-    /// This node's wall clock was read.
-    pub fn read(&mut self, unix_ms: u64, now: Time) {
-        self.own = (unix_ms, now);
+    /// This node's wall clock was read. Returns whether the node's time has stepped.
+    pub fn read(&mut self, unix_ms: u64, now: Time) -> bool {
+        let by_ms = unix_ms.checked_signed_diff(self.own_ms(now)).unwrap_or(i64::MAX);
+        let is_step = by_ms.unsigned_abs() > STEP_MS;
+        let near = |other_ms: i64| other_ms.abs_diff(by_ms) <= STEP_MS;
+        let (outcome, since) = match self.step {
+            Some((step, since)) if step.outcome == StepOutcome::Pending && !is_step => {
+                self.step = Some((ClockStep { outcome: StepOutcome::Ignored, ..step }, since));
+                (StepOutcome::Accepted, now)
+            }
+            _ if !is_step || by_ms < 0 => (StepOutcome::Accepted, now),
+            Some((step, since)) if step.outcome == StepOutcome::Pending && near(step.by_ms) => {
+                let has_lasted = now.since(since) >= LEAP_COUNTS_AFTER;
+                (if has_lasted { StepOutcome::Accepted } else { StepOutcome::Pending }, since)
+            }
+            // The clock returns from a step back that did not last.
+            Some((step, since))
+                if near(step.by_ms.saturating_neg()) && now.since(since) < LEAP_COUNTS_AFTER =>
+            {
+                (StepOutcome::Accepted, now)
+            }
+            _ => (StepOutcome::Pending, now),
+        };
+        if is_step {
+            self.step = Some((ClockStep { by_ms, outcome }, since));
+        }
+        if outcome == StepOutcome::Accepted {
+            self.own = (unix_ms, now);
+        }
+        is_step && outcome == StepOutcome::Accepted
+    }
+
+    /// The last step of this node's wall clock, if that was lately.
+    pub fn last_step(&self, now: Time) -> Option<ClockStep> {
+        self.step.filter(|(_, since)| now.since(*since) < STEP_REPORTED_FOR).map(|(step, _)| step)
+    }
+
+    /// The peer with the longest round trip, of those that are heard.
+    pub fn slowest_link(&self, now: Time) -> Option<(NodeId, Duration)> {
+        let is_measured = |other: &Other| {
+            other.round_trips.len() == ROUND_TRIPS
+                && other.last.is_some_and(|(_, came)| now.since(came) < ROUND)
+        };
+        let measured = self.others.iter().filter(|(_, other)| is_measured(other));
+        let links = measured.filter_map(|(node, it)| Some((*node, *it.round_trips.iter().min()?)));
+        links.max_by_key(|(_, round_trip)| *round_trip)
     }
 
     /// This node's own wall clock.
@@ -99,9 +177,29 @@ impl Clocks {
         }
         let round_trip =
             now.since(sample.returned).saturating_sub(Duration::from_nanos(sample.held));
-        if round_trip <= ROUND_TRIP_MAX || other.ahead_ms.is_none() {
+        other.round_trips.truncate(ROUND_TRIPS - 1);
+        let usual = other.round_trips.iter().min().copied().unwrap_or_default();
+        other.round_trips.push_front(round_trip);
+        if round_trip <= usual + DELAY_MAX || other.ahead_ms.is_none() {
             let then = i128::from(sample.unix_ms) + i128::from(millis(round_trip / 2));
-            other.ahead_ms = Some(then - monotonic_ms(now));
+            let is_first = other.ahead_ms.replace(then - monotonic_ms(now)).is_none();
+            if is_first {
+                self.doubt_start(now);
+            }
+        }
+    }
+
+    /// A node may have started during a leap. If the first two peers that it hears are both behind it, its own clock
+    /// counts only after a minute, too.
+    fn doubt_start(&mut self, now: Time) {
+        let peers: Vec<i128> = self.others.values().filter_map(|other| other.ahead_ms).collect();
+        let [one, other] = peers[..] else { return };
+        let Ok(latest_ms) = u64::try_from(one.max(other) + monotonic_ms(now)) else { return };
+        let by_ms = self.own_ms(now).saturating_sub(latest_ms);
+        if by_ms > STEP_MS && self.step.is_none() {
+            let by_ms = i64::try_from(by_ms).unwrap_or(i64::MAX);
+            self.step = Some((ClockStep { by_ms, outcome: StepOutcome::Pending }, now));
+            self.own = (latest_ms, now);
         }
     }
 
@@ -259,6 +357,44 @@ mod tests {
         let mut clocks = Clocks::new(NOON + HOUR_MS, Time::from_nanos(1));
         clocks.read(NOON, Time::from_nanos(2));
         assert_eq!(clocks.own_ms(Time::from_nanos(2_000_002)), NOON + 2);
+    }
+
+    /// By how much the node's time is off at the end, if its clock is off by these milliseconds for so many seconds each.
+    fn error_after(errors: &[(i64, u64)]) -> (i64, Option<StepOutcome>) {
+        let (mut clocks, mut now) = (Clocks::new(NOON, Time::ZERO), Time::ZERO);
+        let right = |now: Time| NOON + millis(now.since(Time::ZERO));
+        for &(error_ms, seconds) in errors {
+            for _ in 0..seconds {
+                now = now + Duration::from_secs(1);
+                clocks.read(right(now).saturating_add_signed(error_ms), now);
+            }
+        }
+        let error = clocks.own_ms(now).checked_signed_diff(right(now)).unwrap();
+        (error, clocks.last_step(now).map(|step| step.outcome))
+    }
+
+    #[test]
+    fn a_leap_forward_counts_only_after_it_has_lasted_a_minute() {
+        use StepOutcome::{Accepted, Ignored, Pending};
+        let day = 24 * HOUR_MS as i64;
+        assert_eq!(error_after(&[(1500, 1)]), (1500, None));
+        assert_eq!(error_after(&[(day, 60)]), (0, Some(Pending)));
+        assert_eq!(error_after(&[(day, 61)]), (day, Some(Accepted)));
+        assert_eq!(error_after(&[(day, 5), (0, 1)]), (0, Some(Ignored)));
+        assert_eq!(error_after(&[(day, 40), (0, 1), (day, 40)]), (0, Some(Pending)));
+        assert_eq!(error_after(&[(9000, 58), (day, 5)]), (0, Some(Pending)));
+        assert_eq!(error_after(&[(-day, 5), (0, 1)]), (0, Some(Accepted)));
+        assert_eq!(error_after(&[(-day, 90), (0, 1)]), (-day, Some(Pending)));
+        assert_eq!(error_after(&[(day, 5), (0, 3600)]), (0, None));
+    }
+
+    #[test]
+    fn a_node_that_starts_ahead_of_its_peers_goes_by_them_for_a_minute() {
+        let (mut clocks, at) = cluster(&[HOUR_MS as i64, 0, 0]);
+        for (millis, ahead_ms) in [(2000, 0), (70_000, HOUR_MS)] {
+            clocks[0].read(NOON + HOUR_MS + millis, at(0, millis));
+            assert!(clocks[0].own_ms(at(0, millis)).abs_diff(NOON + ahead_ms + millis) < 10);
+        }
     }
 
     #[test]

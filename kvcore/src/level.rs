@@ -14,6 +14,7 @@
 //! | 6 | a partition that loses its majority while two plans move it can be recovered, and its nodes are waited for |
 //! | 7 | large values are kept in blob files, nodes report their write pressure, and operators can start compactions |
 //! | 8 | nodes admit one incarnation of each peer, followers compare logs with their leader, and recoveries have IDs |
+//! | 9 | the election timeout can be set, nodes relay connections, partitions have clock offsets, and nodes can change zones |
 
 use std::fmt;
 
@@ -58,8 +59,11 @@ impl Level {
     /// The level since which nodes admit one incarnation of each peer, followers compare logs with their leader, and
     /// recoveries have IDs.
     pub const EIGHTH: Self = Self(8);
+    /// The level since which the election timeout can be set, nodes relay connections, partitions have clock offsets,
+    /// and nodes can change zones.
+    pub const NINTH: Self = Self(9);
     /// The newest level that this program supports. It supports all earlier ones, too.
-    pub const NEWEST: Self = Self::EIGHTH;
+    pub const NEWEST: Self = Self::NINTH;
 
     /// Its number.
     #[must_use]

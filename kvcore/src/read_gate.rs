@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use crate::ids::{Generation, LogIndex};
+use crate::partition::{ClockOffset, PartitionState};
 use crate::time::Time;
 
 /// State of one replica that readers need. Times are nanoseconds of the core's clock.
@@ -20,6 +21,8 @@ pub struct ReadGate {
     complete_at: AtomicU64,
     /// The partition's time as of the last applied entry, in unix milliseconds.
     applied_clock_ms: AtomicU64,
+    /// How far that is ahead of the wall clock, in milliseconds.
+    applied_offset_ms: AtomicU64,
     /// What the partition's time is ahead of this node's clock, in milliseconds.
     clock_ahead_ms: AtomicU64,
     renewal_asked: AtomicBool,
@@ -111,6 +114,12 @@ impl ReadGate {
         self.applied_clock_ms.load(Ordering::Acquire)
     }
 
+    /// What translates the visible expiry times to wall time.
+    #[must_use]
+    pub fn offset(&self) -> ClockOffset {
+        ClockOffset { ahead_ms: self.applied_offset_ms.load(Ordering::Acquire), since_ms: 0 }
+    }
+
     /// What time it is for the partition, in unix milliseconds; too early until something in it expires.
     #[must_use]
     pub fn clock_ms(&self, now: Time) -> u64 {
@@ -124,8 +133,9 @@ impl ReadGate {
     }
 
     /// Notes the partition's time as of what is visible.
-    pub(crate) fn note_applied_clock(&self, clock_ms: u64) {
-        self.applied_clock_ms.store(clock_ms, Ordering::Release);
+    pub(crate) fn note_applied_clock(&self, state: &PartitionState) {
+        self.applied_offset_ms.store(state.offset.ahead_ms, Ordering::Release);
+        self.applied_clock_ms.store(state.clock_ms, Ordering::Release);
     }
 
     /// Notes that all is visible that was committed until this time.

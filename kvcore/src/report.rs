@@ -5,16 +5,22 @@
 //! keys, only in total. Nothing is decided by them except whether
 //! a plan fits on a disk.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use placement::{Epoch, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
+pub use crate::clocks::{ClockStep, StepOutcome};
 use crate::cluster::Remnant;
 use crate::codec::Since;
 use crate::event::Alarm;
 use crate::group::{Difference, GroupSummary, Role};
+use crate::partition::ClockOffset;
 use crate::{Level, LogIndex, LogPosition, ReplicaId, Term};
+
+/// Part of the reason why a node is [unreachable](NodeReport::unreachable) if another has taken its address.
+pub const OTHER_NODE: &str = "a different node, with its own data directory";
 
 /// What a node says of itself, its disk and its replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,6 +55,27 @@ pub struct NodeReport {
     pub alarms: Vec<AlarmReport>,
     /// The nodes that it cannot reach, and why.
     pub unreachable: BTreeMap<NodeId, String>,
+    /// The nodes that it reaches only through another node, each with that relay.
+    #[serde(with = "Since::<9>")]
+    pub relayed: BTreeMap<NodeId, NodeId>,
+    /// What its core has measured.
+    #[serde(with = "Since::<9>")]
+    pub vitals: Vitals,
+}
+
+/// What a node has measured of its disk, its links and its clock.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Vitals {
+    /// How long a sync typically takes.
+    pub sync: Duration,
+    /// The peer with the longest round trip, and that time.
+    pub slowest_link: Option<(NodeId, Duration)>,
+    /// The last step of its wall clock, if that was within an hour.
+    pub clock_step: Option<ClockStep>,
+    /// Nodes that count as down, although their heartbeats arrive here.
+    pub heard: BTreeSet<NodeId>,
+    /// How many of its voters have not caught up since it started.
+    pub catching_up: u32,
 }
 
 /// What the nodes report that answered in time.
@@ -142,6 +169,9 @@ pub struct RaftReport {
     /// Whether it was set aside, because its log contradicts its leader's.
     #[serde(with = "Since::<8>")]
     pub is_set_aside: bool,
+    /// How far the partition's time is ahead of the wall clock.
+    #[serde(with = "Since::<9>")]
+    pub clock_offset: ClockOffset,
 }
 
 impl RaftReport {
@@ -180,8 +210,9 @@ impl RaftReport {
             replica: known(summary.replica.get()),
             compared_ms: summary.compared.at_ms,
             difference: summary.difference.clone().filter(|_| level >= Level::THIRD),
-            read_only_until_ms: summary.state.read_only_until_ms,
+            read_only_until_ms: summary.state.offset.to_wall(summary.state.read_only_until_ms),
             is_set_aside: summary.is_set_aside,
+            clock_offset: summary.state.offset,
         }
     }
 }

@@ -2,19 +2,37 @@
 
 use std::time::Duration;
 
-/// Settings of a node's core; equal on all nodes of a cluster, since leases rest on the timing.
+/// The election timeout of a cluster that has not set one. It is also the shortest: a leader counts on it from a
+/// follower that names no other.
+pub const ELECTION_TIMEOUT: Duration = Duration::from_millis(800);
+/// The longest election timeout that a cluster can set.
+pub const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(20);
+
+/// A replica is behind when the entries that it lacks take more bytes than this, at their average size.
+pub(crate) const BEHIND_BYTES: u64 = 16 << 20;
+
+/// What a time that suits the default election timeout becomes under another one.
+#[must_use]
+pub fn scaled(time: Duration, election_timeout: Duration) -> Duration {
+    let nanos = time.as_nanos() * election_timeout.as_nanos() / ELECTION_TIMEOUT.as_nanos();
+    Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
+}
+
+/// Settings of a node's core. All but the election timeout are equal on all nodes of a cluster.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// Length of a Raft tick.
+    /// Interval of the periodic work.
     pub tick: Duration,
-    /// Ticks between heartbeats of a leader.
+    /// The length of [`Settings::election_ticks`]. The core keeps it in line with the cluster's setting.
+    pub election_timeout: Duration,
+    /// Raft ticks between heartbeats of a leader.
     pub heartbeat_ticks: usize,
-    /// Ticks without a leader after which a follower may vote and the first in rank campaigns.
+    /// Raft ticks without a leader after which a follower may vote and the first in rank campaigns.
     pub election_ticks: usize,
-    /// Ticks that each further rank waits longer, so that the owners' election ranges are disjoint.
+    /// Raft ticks that each further rank waits longer, so that the owners' election ranges are disjoint.
     pub election_rank_ticks: usize,
     /// What a lease is shorter than the refusal to vote: covers drift between two clocks and the
-    /// rounding of ticks.
+    /// rounding of ticks. Scaled.
     pub lease_margin: Duration,
     /// Commands that may wait in one group before the next is refused as overloaded.
     pub proposals_per_group_max: usize,
@@ -49,10 +67,10 @@ pub struct Settings {
     /// up to this; beyond it waits for [`Settings::copy_retry_blocked`].
     pub log_copy_bytes_max: u64,
     /// A follower of which nothing was heard for this long while it takes a snapshot has stalled.
-    /// It gives a sign of life four times as often, also while it waits for its budget.
+    /// It gives a sign of life four times as often, also while it waits for its budget. Scaled.
     pub snapshot_stall: Duration,
     /// A comparison of digests that is not complete after this long is given up and made again: an
-    /// answer was lost, or the partition is large. Doubled with each time in a row.
+    /// answer was lost, or the partition is large. Doubled with each time in a row. Scaled.
     pub verify_patience: Duration,
     /// Pause after the first failure of a copy; doubled by each further one.
     pub copy_retry_min: Duration,
@@ -66,13 +84,13 @@ pub struct Settings {
     pub copy_keep: Duration,
     /// A transfer of leadership that has not succeeded after this long is given up and tried again.
     pub transfer_patience: Duration,
-    /// A sync that takes longer than this makes the node hand its leaderships on.
+    /// A sync that takes longer than this makes the node hand its leaderships on. Scaled.
     pub disk_stall: Duration,
     /// Interval of a node's heartbeats to group 0.
     pub node_heartbeat: Duration,
-    /// Missed heartbeats after which a node is suspect.
+    /// Missed heartbeats after which a node is suspect. Scaled.
     pub suspect_misses: u32,
-    /// Missed heartbeats after which a node is down.
+    /// Missed heartbeats after which a node is down. Scaled.
     pub down_misses: u32,
 }
 
@@ -80,6 +98,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             tick: Duration::from_millis(100),
+            election_timeout: ELECTION_TIMEOUT,
             heartbeat_ticks: 2,
             election_ticks: 8,
             election_rank_ticks: 2,
@@ -113,12 +132,36 @@ impl Default for Settings {
 }
 
 impl Settings {
+    /// What a time that suits the default election timeout is now.
+    #[must_use]
+    pub fn scaled(&self, time: Duration) -> Duration {
+        scaled(time, self.election_timeout)
+    }
+
+    /// Length of a Raft tick.
+    #[must_use]
+    pub fn raft_tick(&self) -> Duration {
+        self.election_timeout / u32::try_from(self.election_ticks).expect("a handful of ticks")
+    }
+
+    /// How long writes wait for a transfer of leadership. It grows by more than a round trip on the links that a longer
+    /// election timeout is meant for.
+    #[must_use]
+    pub fn transfer_timeout(&self) -> Duration {
+        self.transfer_patience + self.election_timeout.saturating_sub(ELECTION_TIMEOUT) / 4
+    }
+
+    /// The refusal to vote that every follower promises, whatever its view.
+    #[must_use]
+    pub fn vote_refusal_min(&self) -> Duration {
+        Self { election_timeout: ELECTION_TIMEOUT, ..*self }.vote_refusal()
+    }
+
     /// How long a follower that heard from its leader refuses to vote for another: the first of
     /// the `election_ticks` may come at once.
     #[must_use]
     pub fn vote_refusal(&self) -> Duration {
-        let ticks = u32::try_from(self.election_ticks - 1).expect("a handful of ticks");
-        self.tick * ticks
+        self.election_timeout - self.raft_tick()
     }
 
     /// The first number of ticks that a replica of this rank and all lower ones never wait for.
@@ -127,9 +170,12 @@ impl Settings {
         self.election_ticks + (usize::from(rank) + 1) * self.election_rank_ticks.max(1)
     }
 
-    /// Length of a leader's lease, from the sending of the round that confirms it.
+    /// Length of a leader's lease, from the sending of a round in which the followers `promised` not to vote for so long.
     #[must_use]
-    pub fn lease(&self) -> Duration {
-        self.vote_refusal().saturating_sub(self.lease_margin)
+    pub fn lease(&self, promised: Duration) -> Duration {
+        let least = self.vote_refusal_min();
+        let promised = promised.min(self.vote_refusal()).max(least);
+        let margin = self.lease_margin.as_nanos() * promised.as_nanos() / least.as_nanos();
+        promised.saturating_sub(Duration::from_nanos(u64::try_from(margin).unwrap_or(u64::MAX)))
     }
 }

@@ -5,6 +5,7 @@
 //! a suffix of the batches written since the last completed sync, never one from their middle.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use placement::PartitionId;
@@ -147,6 +148,11 @@ pub enum WriteOp {
         /// The view.
         state: Arc<ClusterState>,
     },
+    /// Store how long the node must not vote after a restart. Since feature level 9.
+    ElectionTimeout {
+        /// The longest election timeout under which a promise may still hold.
+        timeout: Duration,
+    },
 }
 
 /// The changes of one turn: all of them happen or none does.
@@ -287,6 +293,8 @@ pub struct Boot {
     pub cluster: Option<Arc<ClusterState>>,
     /// The last verified view.
     pub view: Option<Arc<ClusterState>>,
+    /// See [`WriteOp::ElectionTimeout`]; none if the node has only used the default.
+    pub election_timeout: Option<Duration>,
     /// The newest whole snapshot file of each replica held here: a copy that was under way goes on.
     pub offers: Vec<(GroupId, BuiltSnapshot)>,
     /// Copies that replicas held here had begun to take.

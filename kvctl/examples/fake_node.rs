@@ -217,6 +217,7 @@ fn info(node: &Node, is_founded: bool) -> NodeInfo {
         view_age_ms: 0,
         partitions: 0,
         leaders: 0,
+        replicas_not_ready: 0,
         replicas: None,
         log_bytes: 0,
         data_bytes: 0,

@@ -9,8 +9,8 @@ use tokio::runtime::Builder;
 use crate::commands::{
     backup, batch, bench, check, compact, completion, credentials, del, dev, drain, export, get,
     hot, import, init, join, limit, migrate, mirror, node, plan, put, read_only, recover, remove,
-    replace, restore, reweight, ring, scan, scrub, settings, simulate, status, token, upgrade,
-    watch,
+    replace, restore, reweight, rezone, ring, scan, scrub, settings, simulate, status, token,
+    upgrade, watch,
 };
 use crate::exit::{Exit, Failure};
 use crate::globals::{Form, Globals};
@@ -53,6 +53,8 @@ pub enum Command {
     Replace(replace::Args),
     /// Stage changing a node's weight, which sets its share of the data.
     Reweight(reweight::Args),
+    /// Stage changing the zone of a node that has moved with its data.
+    Rezone(rezone::Args),
     /// Review, apply or discard staged changes.
     Plan(plan::Args),
     /// Monitor and control applied plans.
@@ -147,6 +149,7 @@ impl Cli {
             Command::Remove(args) => block_on(remove::run(globals, args)),
             Command::Replace(args) => block_on(replace::run(globals, args)),
             Command::Reweight(args) => block_on(reweight::run(globals, args)),
+            Command::Rezone(args) => block_on(rezone::run(globals, args)),
             Command::Plan(args) => block_on(plan::run(globals, args)),
             Command::Migrate(args) => block_on(migrate::run(globals, args)),
             Command::Recover(args) => block_on(recover::run(globals, args)),

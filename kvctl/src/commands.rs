@@ -29,6 +29,7 @@ pub mod remove;
 pub mod replace;
 pub mod restore;
 pub mod reweight;
+pub mod rezone;
 pub mod ring;
 pub mod scan;
 pub mod scrub;

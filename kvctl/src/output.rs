@@ -5,7 +5,7 @@ mod table;
 use std::io::{self, IsTerminal, Write};
 
 pub use kvapi::moment::utc;
-pub use kvapi::words::{count, printable, shortened};
+pub use kvapi::words::{count, printable, shortened, span};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
@@ -187,7 +187,7 @@ pub fn require_confirmable(consequence: &str, is_confirmed: bool) -> Result<(), 
     if is_confirmed || is_interactive() {
         return Ok(());
     }
-    let message = format!("confirmation required, nothing was changed. {consequence}");
+    let message = format!("{consequence} This needs confirmation, so nothing was changed.");
     Err(Failure::usage(message).with_hint("pass --yes to confirm without a terminal"))
 }
 
@@ -215,16 +215,6 @@ fn is_answered_yes(consequence: &str) -> bool {
 fn is_coloured() -> bool {
     let is_refused = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     !is_refused && io::stdout().is_terminal()
-}
-
-/// A time for people: seconds, minutes, hours or days.
-pub fn span(milliseconds: u64) -> String {
-    match milliseconds.div_ceil(1000) {
-        seconds @ 0..120 => format!("{seconds} s"),
-        seconds @ 120..7200 => format!("{} min", seconds.div_ceil(60)),
-        seconds @ 7200..172_800 => format!("{:.1} h", seconds as f64 / 3600.0),
-        seconds => format!("{} days", (seconds as f64 / 8640.0).round() / 10.0),
-    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use kvcore::cluster::{ClusterState, NodeRecord};
-use kvcore::{GroupId, Revision, Time};
+use kvcore::{GroupId, Revision, Time, settings};
 use placement::{Epoch, NodeId, NodeName, PartitionId, Ring};
 use tokio::sync::watch;
 
@@ -74,6 +74,8 @@ struct Shared {
     current: ArcSwapOption<View>,
     epoch: AtomicU64,
     verified_at: AtomicU64,
+    /// 0 for the default.
+    election_timeout_ms: AtomicU64,
     changes: watch::Sender<Revision>,
 }
 
@@ -91,6 +93,7 @@ impl ViewHandle {
             current: ArcSwapOption::empty(),
             epoch: AtomicU64::new(0),
             verified_at: AtomicU64::new(0),
+            election_timeout_ms: AtomicU64::new(0),
             changes: watch::Sender::new(Revision(0)),
         };
         Self { shared: Arc::new(shared) }
@@ -117,6 +120,15 @@ impl ViewHandle {
     #[must_use]
     pub fn revision(&self) -> Revision {
         *self.shared.changes.borrow()
+    }
+
+    /// What a time that suits the default election timeout is under the cluster's.
+    #[must_use]
+    pub fn scaled(&self, time: Duration) -> Duration {
+        match self.shared.election_timeout_ms.load(Ordering::Relaxed) {
+            0 => time,
+            millis => settings::scaled(time, Duration::from_millis(millis)),
+        }
     }
 
     /// The name of a node, for people; its identity if the view in force does not have it.
@@ -172,6 +184,9 @@ impl ViewHandle {
     /// Puts a view in force. Only the core's thread calls this, in the order of its effects.
     pub(crate) fn publish(&self, state: Arc<ClusterState>) {
         let revision = state.revision;
+        let timeout = state.settings.election_timeout_ms.map(|_| state.settings.election_timeout());
+        let millis = timeout.and_then(|it| u64::try_from(it.as_millis()).ok());
+        self.shared.election_timeout_ms.store(millis.unwrap_or(0), Ordering::Relaxed);
         let view = match self.load() {
             Some(current) => current.followed_by(state),
             None => View::new(state),

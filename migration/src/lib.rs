@@ -30,7 +30,7 @@ pub use observed::{Copy, CopyTrouble, Follower, Observed, Verification};
 pub use plan::{Phase, Plan, PlanKind, Signals};
 pub use reconcile::{ChangeObstacle, Desired, GroupStep, LAG_MAX, Next, reconcile};
 pub use stage::{AbortReason, Obstacle, OutOfOrder, Stage, Step, Transition};
-pub use why::{AFTER_THE_SWAP, Explanation, readable_bytes, why};
+pub use why::{Explanation, WayOut, during_grace, readable_bytes, why};
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]

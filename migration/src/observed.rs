@@ -36,7 +36,7 @@ pub struct Follower {
     pub member: Member,
     /// The last index that it is known to have; 0 while a new leader has not heard of it.
     pub matched: LogIndex,
-    /// Whether it was heard lately and its disk is well.
+    /// Whether it was heard lately, its disk is well, and it lacks few bytes of the log.
     pub active: bool,
     /// Whether it needs or takes a snapshot.
     pub copying: bool,

@@ -199,7 +199,7 @@ impl Plan {
         self.changes.iter().filter_map(|change| match change {
             Change::Drain(node) | Change::Remove(node) => Some(*node),
             Change::Replace { old, .. } | Change::ReplaceLost { old, .. } => Some(*old),
-            Change::Join(_) | Change::Reweight { .. } => None,
+            Change::Join(_) | Change::Reweight { .. } | Change::Rezone { .. } => None,
         })
     }
 

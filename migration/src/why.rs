@@ -6,9 +6,17 @@ use crate::moves::Move;
 use crate::plan::Plan;
 use crate::stage::{AbortReason, Obstacle, Stage, Step};
 
-/// What an operator can do with a plan whose old copies are kept: opposite things.
-pub const AFTER_THE_SWAP: &str = "kvctl migrate end-grace (deletes the old replicas now), \
-     or kvctl migrate rollback (undoes this plan)";
+/// What an operator can do with a plan whose old replicas are kept.
+#[must_use]
+pub fn during_grace(can_roll_back: bool) -> &'static str {
+    match can_roll_back {
+        true => {
+            "kvctl migrate end-grace (deletes the old replicas now), or kvctl migrate rollback \
+             (undoes this plan)"
+        }
+        false => "kvctl migrate end-grace (deletes the old replicas now)",
+    }
+}
 
 /// An explanation for an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,15 +27,27 @@ pub struct Explanation {
     pub command: Option<String>,
 }
 
+/// A way out of a plan that the cluster may or may not accept at the moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WayOut {
+    /// Cancel the plan.
+    Cancel,
+    /// Roll it back.
+    Rollback,
+    /// Evict a node.
+    Remove(NodeId),
+}
+
 /// Explains what a move waits for.
 ///
 /// `bytes_per_second` is the copy rate in force, and `name` gives nodes the names that operators
-/// know them by.
+/// know them by. A way out is suggested only if it `is_open`.
 pub fn why(
     plan: &Plan,
     subject: &Move,
     bytes_per_second: u64,
     name: impl Fn(NodeId) -> String,
+    is_open: impl Fn(WayOut) -> bool,
 ) -> Explanation {
     let say = |reason: String, command: Option<String>| Explanation { reason, command };
     match &subject.stage {
@@ -47,11 +67,11 @@ pub fn why(
             | AbortReason::Superseded(_)),
         ) => say(format!("the move was aborted: {reason}"), None),
         Stage::Blocked { at, reason } => {
-            let (reason, command) = blocked(reason, name);
+            let (reason, command) = blocked(reason, name, is_open);
             say(format!("{at}: {reason}"), command)
         }
         Stage::Running(step) => {
-            let (reason, command) = running(plan, subject, *step, bytes_per_second, name);
+            let (reason, command) = running(plan, subject, *step, bytes_per_second, name, is_open);
             say(reason, command)
         }
     }
@@ -71,26 +91,31 @@ pub fn readable_bytes(count: u64) -> String {
     }
 }
 
-fn blocked(reason: &Obstacle, name: impl Fn(NodeId) -> String) -> (String, Option<String>) {
+fn blocked(
+    reason: &Obstacle,
+    name: impl Fn(NodeId) -> String,
+    is_open: impl Fn(WayOut) -> bool,
+) -> (String, Option<String>) {
+    let or_cancel = if is_open(WayOut::Cancel) { ", or kvctl migrate cancel" } else { "" };
+    let start = |node: NodeId| match is_open(WayOut::Remove(node)) {
+        true => format!("start {0}, or kvctl remove {0}", name(node)),
+        false => format!("start {} if it is down", name(node)),
+    };
     match reason {
         Obstacle::TargetDown(node) => {
             let node = name(*node);
-            let command = format!("start {node}, or kvctl migrate cancel");
+            let command = format!("start {node}{or_cancel}");
             (format!("the target {node} is down"), Some(command))
         }
         Obstacle::VoterDown(node) => {
-            let node = name(*node);
-            let reason = format!("the replica on {node} is down or far behind");
-            (reason, Some(format!("start {node}, or kvctl remove {node}")))
+            (format!("the replica on {} is down or far behind", name(*node)), Some(start(*node)))
         }
         Obstacle::OldOwnerDown(node) => {
-            let node = name(*node);
-            let reason = format!("{node} is down and still holds an old replica");
-            (reason, Some(format!("start {node}, or kvctl remove {node}")))
+            (format!("{} is down and still holds an old replica", name(*node)), Some(start(*node)))
         }
         Obstacle::TargetDiskFull(node) => {
             let node = name(*node);
-            let command = format!("free space on {node}, or kvctl migrate cancel");
+            let command = format!("free space on {node}{or_cancel}");
             (format!("the disk of the target {node} is full"), Some(command))
         }
         Obstacle::CopyTooSlow(node, times) => {
@@ -108,15 +133,16 @@ fn blocked(reason: &Obstacle, name: impl Fn(NodeId) -> String) -> (String, Optio
         Obstacle::CopyFails(node, words) => {
             let node = name(*node);
             let command = format!(
-                "check the disk, memory and network of {node} and of its source nodes, or kvctl \
-                 migrate cancel"
+                "check the disk, memory and network of {node} and of its source nodes{or_cancel}"
             );
             (format!("the transfer to {node} is failing: {words}"), Some(command))
         }
         Obstacle::Mismatch { node, range } => {
             let node = name(*node);
             let reason = format!("the replica on {node} differs in {range}");
-            (reason, Some("kvctl migrate rollback".to_owned()))
+            let command =
+                if is_open(WayOut::Rollback) { "kvctl migrate rollback" } else { "kvctl scrub" };
+            (reason, Some(command.to_owned()))
         }
         Obstacle::NoMajority => {
             let reason =
@@ -135,6 +161,7 @@ fn running(
     step: Step,
     bytes_per_second: u64,
     name: impl Fn(NodeId) -> String,
+    is_open: impl Fn(WayOut) -> bool,
 ) -> (String, Option<String>) {
     if plan.paused && step.is_before_publication() {
         return ("the plan is paused".to_owned(), Some("kvctl migrate resume".to_owned()));
@@ -192,7 +219,7 @@ fn running(
         }
         Step::Serving if plan.has_grace() => {
             let reason = "complete; the old replica is kept until the grace period ends".to_owned();
-            (reason, Some(AFTER_THE_SWAP.to_owned()))
+            (reason, Some(during_grace(is_open(WayOut::Rollback)).to_owned()))
         }
         Step::Serving => (
             "complete; the old replica is deleted when all replicas are up, caught up and compared"

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::balance::Balance;
 use crate::diff::RingDiff;
-use crate::ids::{Epoch, NodeId};
+use crate::ids::{Epoch, NodeId, Zone};
 use crate::ring::{Redundancy, Ring};
 use crate::snapshot::{Checksum, RingSnapshot, SnapshotParts};
 use crate::tokens::TokenPolicy;
@@ -57,9 +57,8 @@ pub enum Change {
     Drain(NodeId),
     /// A dead member leaves. Its copies are lost already and count for nothing.
     Remove(NodeId),
-    /// A new node takes exactly the tokens of a member, which leaves. Both stand in one zone, else
-    /// the plan is refused: staged as a join and a drain it says what else moves. With another weight
-    /// it is also a reweight.
+    /// A new node takes exactly the tokens of a member, which leaves. With another weight or zone, the
+    /// ring is then rebalanced.
     Replace {
         /// The member that leaves. It may be dead: it is copied from only where no other copy stays.
         old: NodeId,
@@ -74,12 +73,19 @@ pub enum Change {
         weight: Weight,
     },
     /// A member is dead, and a new node takes exactly its tokens: a removal and a replacement in one.
-    /// The copies of the old member are lost already and count for nothing. Both stand in one zone.
+    /// The copies of the old member are lost already and count for nothing.
     ReplaceLost {
         /// The dead member.
         old: NodeId,
         /// The node that takes its place. The state in the spec is not looked at.
         new: NodeSpec,
+    },
+    /// A member has moved to another zone with its data. Since feature level 9.
+    Rezone {
+        /// The member.
+        node: NodeId,
+        /// Where it is now.
+        zone: Zone,
     },
 }
 
@@ -88,7 +94,10 @@ impl Change {
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> + use<> {
         let (first, second) = match self {
             Self::Join(spec) => (spec.id, None),
-            Self::Drain(node) | Self::Remove(node) | Self::Reweight { node, .. } => (*node, None),
+            Self::Drain(node)
+            | Self::Remove(node)
+            | Self::Reweight { node, .. }
+            | Self::Rezone { node, .. } => (*node, None),
             Self::Replace { old, new } | Self::ReplaceLost { old, new } => (*old, Some(new.id)),
         };
         std::iter::once(first).chain(second)
@@ -98,7 +107,11 @@ impl Change {
     pub fn lost(&self) -> Option<NodeId> {
         match self {
             Self::Remove(node) | Self::ReplaceLost { old: node, new: _ } => Some(*node),
-            Self::Join(_) | Self::Drain(_) | Self::Replace { .. } | Self::Reweight { .. } => None,
+            Self::Join(_)
+            | Self::Drain(_)
+            | Self::Replace { .. }
+            | Self::Reweight { .. }
+            | Self::Rezone { .. } => None,
         }
     }
 }

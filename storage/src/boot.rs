@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use kvcore::cluster::{ClusterState, ViewChange};
 use kvcore::snapshot::BuiltSnapshot;
@@ -27,6 +28,7 @@ struct Meta {
     tombstones: Vec<(GroupId, ReplicaId)>,
     cluster: Option<Arc<ClusterState>>,
     view: Option<Arc<ClusterState>>,
+    election_timeout: Option<Duration>,
 }
 
 /// Reads everything first and sweeps afterwards, so that a directory with a bad value stays as it is.
@@ -43,6 +45,7 @@ pub(super) fn collect(database: &Database) -> Result<Boot, StorageError> {
         tombstones: meta.tombstones,
         cluster: meta.cluster,
         view: meta.view,
+        election_timeout: meta.election_timeout,
         offers: Vec::new(),
         partial_copies: Vec::new(),
     };
@@ -177,6 +180,7 @@ fn read_meta(database: &Database) -> Result<Meta, StorageError> {
                 })?;
             }
             MetaKey::View => meta.view = Some(Arc::new(codec::decode(&key, &value)?)),
+            MetaKey::ElectionTimeout => meta.election_timeout = Some(codec::decode(&key, &value)?),
             MetaKey::Replica(group) => {
                 meta.records.insert(group, codec::decode(&key, &value)?);
             }

@@ -61,6 +61,8 @@ pub const CLUSTER: &[u8] = b"c";
 pub const ACCEPTED_VIEW: &[u8] = b"a";
 /// `meta`: the last verified view.
 pub const VIEW: &[u8] = b"v";
+/// `meta`: how long the node must not vote after a restart.
+pub const ELECTION_TIMEOUT: &[u8] = b"e";
 
 /// After [`CLUSTER`], so that a walk over `meta` meets the state before its changes.
 const TAG_CLUSTER_CHANGE: u8 = b'd';
@@ -241,6 +243,8 @@ pub enum MetaKey {
     AcceptedView,
     /// The last verified view.
     View,
+    /// How long the node must not vote after a restart.
+    ElectionTimeout,
     /// The record of a group's replica.
     Replica(GroupId),
     /// The progress of a group's replica.
@@ -270,6 +274,7 @@ pub fn parse_meta(bytes: &[u8]) -> Option<MetaKey> {
         (_, 0) if bytes == CLUSTER => Some(MetaKey::Cluster),
         (_, 0) if bytes == ACCEPTED_VIEW => Some(MetaKey::AcceptedView),
         (_, 0) if bytes == VIEW => Some(MetaKey::View),
+        (_, 0) if bytes == ELECTION_TIMEOUT => Some(MetaKey::ElectionTimeout),
         _ => None,
     }
 }

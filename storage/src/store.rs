@@ -142,6 +142,9 @@ impl StoreHandle {
             WriteOp::View { state } => {
                 batch.put_cf(meta, keys::VIEW, codec::encode(&**state));
             }
+            WriteOp::ElectionTimeout { timeout } => {
+                batch.put_cf(meta, keys::ELECTION_TIMEOUT, codec::encode(timeout));
+            }
         }
     }
 }

@@ -326,7 +326,7 @@ fn joining(count: u32, bits: u8, is_published: bool) -> Cluster {
         false => "plan 3 is in progress: `kvctl migrate watch`".to_owned(),
         true => "none; old replicas are kept until 2026-12-21T16:30:00Z \
                  (`kvctl migrate end-grace` deletes them, \
-                 `kvctl migrate rollback` undoes the last plan)"
+                 `kvctl migrate rollback` returns to the previous ring)"
             .to_owned(),
     });
     cluster

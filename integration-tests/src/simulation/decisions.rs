@@ -62,6 +62,7 @@ impl World {
             disk_ok: true,
             epoch: view.epoch(),
             revision: view.revision.get(),
+            vitals: core.vitals(self.nodes[number].clock.local(self.now)),
             ..NodeReport::default()
         };
         for summary in core.summaries() {

@@ -51,6 +51,8 @@ pub struct Tables {
     pub cluster: Option<Arc<ClusterState>>,
     /// The last verified view.
     pub view: Option<Arc<ClusterState>>,
+    /// How long the node must not vote after a restart.
+    pub election_timeout: Option<std::time::Duration>,
     /// Progress written before its record, within one batch.
     early: BTreeMap<GroupId, Progress>,
 }
@@ -106,6 +108,7 @@ impl Tables {
                 change.apply_to(Arc::make_mut(state)).expect("it goes on from there");
             }
             WriteOp::View { state } => self.view = Some(Arc::clone(state)),
+            WriteOp::ElectionTimeout { timeout } => self.election_timeout = Some(*timeout),
         }
     }
 
@@ -285,6 +288,7 @@ impl Disk {
             tombstones: tables.tombstones.iter().copied().collect(),
             cluster: tables.cluster.clone(),
             view: tables.view.clone(),
+            election_timeout: tables.election_timeout,
             offers: self.files.values().map(offer).collect(),
             partial_copies: self.partial.iter().map(partial_copy).collect(),
         }

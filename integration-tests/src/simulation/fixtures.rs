@@ -61,6 +61,7 @@ pub fn found_cluster(setup: &Setup) -> Arc<ClusterState> {
         replication_factor: ReplicationFactor::new(3).expect("three copies"),
         vnodes_per_node: 4,
         policy: TokenPolicy::Balanced,
+        election_timeout_ms: None,
     };
     let state = accepted
         .map_or_else(|| bootstrap::first_state(&candidates, &options, None, (ClusterId(7), 0)), Ok);

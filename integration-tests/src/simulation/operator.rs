@@ -37,6 +37,9 @@ const WEIGHT_MAX: u64 = 3;
 /// What is asked for when copies are to be slow, or not to be at all.
 const THROTTLES: [u64; 4] = [0, 1 << 10, 1 << 20, 32 << 20];
 
+/// Election timeouts that are set.
+const TIMEOUTS_MS: [u64; 4] = [800, 800, 1200, 2000];
+
 impl World {
     pub(super) fn operator_acts(&mut self) {
         if self.clearing {
@@ -54,7 +57,7 @@ impl World {
             12..14 => self.roll_back(leader, &view),
             14..16 => self.end_graces(leader, &view),
             16 => self.pause_plans(leader, &view),
-            17 => self.configure(leader),
+            17 => self.configure(leader, view.as_ref()),
             18 => self.duel(leader, &view),
             _ => self.wipe_somebody(&view),
         }
@@ -254,6 +257,10 @@ impl World {
                 self.counters.living_nodes_removed += 1;
                 member.map(Change::Remove)
             }
+            18 if view.level >= Level::NINTH => {
+                let zone = self.rng.pick(view.ring.nodes())?.zone.clone();
+                member.map(|node| Change::Rezone { node, zone })
+            }
             _ => {
                 let weight = u32::try_from(1 + self.rng.within(&(0..WEIGHT_MAX))).ok()?;
                 let weight = Weight::new(weight).ok()?;
@@ -299,11 +306,16 @@ impl World {
                 // It is left to the cluster.
                 return;
             }
-            if view.draft != [change.clone()] {
+            let mut changes = view.pending_evictions();
+            changes.retain(|other| other.nodes().all(|node| change.nodes().all(|it| it != node)));
+            changes.push(change);
+            if view.draft != changes {
                 self.order(leader, ClusterCommand::ClearDraft);
-                self.order(leader, ClusterCommand::Stage(change.clone()));
+                for change in &changes {
+                    self.order(leader, ClusterCommand::Stage(change.clone()));
+                }
             }
-            self.apply(leader, view, &[change], Errand::Apply);
+            self.apply(leader, view, &changes, Errand::Apply);
         } else if open.iter().any(|id| coming(*id)) {
             self.stop_plan(leader, view);
         } else if let Some(id) = open.into_iter().find(|id| view.nodes.contains_key(id)) {
@@ -352,12 +364,14 @@ impl World {
         }
     }
 
-    fn configure(&mut self, leader: usize) {
+    fn configure(&mut self, leader: usize, view: &ClusterState) {
         let throttle = self.rng.index(2 * THROTTLES.len());
         let change = SettingsChange {
             copy_bytes_per_second: Some(THROTTLES[throttle.min(THROTTLES.len() - 1)]),
             moves_per_node: Some(u32::try_from(1 + self.rng.index(4)).unwrap_or(1)),
             grace_ms: Some(self.rng.within(&(0..4000))),
+            election_timeout_ms: (view.level >= Level::NINTH)
+                .then(|| *self.rng.pick(&TIMEOUTS_MS).unwrap_or(&0)),
             ..SettingsChange::default()
         };
         self.order(leader, ClusterCommand::Configure(change));

@@ -1,5 +1,6 @@
 //! Many seeds, each of which picks its profile; faults that must be noticed; stories.
 
+mod advice;
 mod copies;
 mod disks;
 mod faults;
@@ -9,3 +10,4 @@ mod membership;
 mod recovery;
 mod seeds;
 mod stage;
+mod timeouts;

@@ -11,8 +11,10 @@
 //! `KVNODE_FAULTS` name other programs than those beside the tests. `--nocapture` shows what was
 //! measured. The logs of a story that fails are kept, and with `RINGKV_KEEP_DATA=1` its data as well.
 
+mod advised;
 mod any_node;
 mod backed_up;
+mod clock;
 mod compacted;
 mod counted;
 mod damaged_copies;
@@ -64,6 +66,7 @@ mod secured;
 mod starting;
 mod status;
 mod surroundings;
+mod timing;
 mod uninitialised;
 mod upgrade;
 mod watched;

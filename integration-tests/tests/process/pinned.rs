@@ -1,7 +1,6 @@
 //! Compatibility with the pinned release. These tests need neither its binaries nor the git history: they read what
 //! is committed in `integration-tests/fixtures`. Never edit those files to make a test pass.
 
-mod clock;
 mod data;
 mod surface;
 

@@ -7,7 +7,9 @@ use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
-use integration_tests::plans::{PLAN_DEADLINE, kvctl, kvctl_ok, plans, wait_check, wait_plan};
+use integration_tests::plans::{
+    HoldFile, PLAN_DEADLINE, kvctl, kvctl_ok, plans, wait_check, wait_plan,
+};
 use integration_tests::wait::{hold, wait_for};
 use kvapi::plans::{PlanPhase, PlanRecord};
 
@@ -53,6 +55,31 @@ async fn the_copies_of_a_node_that_is_gone_are_restored_without_an_operator() ->
     ensure!(status.success(), "the node that came too late ended with {status}");
     ensure!(cluster.node(LOST).log().contains("empty data directory"), "it is not told why");
     ensure!(cluster.node(LOST).data_dir.join("FORMAT").exists(), "its data is gone");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repair_starts_over_when_a_node_dies_that_it_copies_to() -> anyhow::Result<()> {
+    let held = HoldFile::new("copying")?;
+    let mut cluster = Cluster::start(ClusterOptions { nodes: 4, ..held.options()? }).await?;
+    let second = cluster.add_spare("z1").await?;
+    held.release()?;
+    kvctl_ok(&cluster, &["settings", "--grace", "0s"]).await?;
+    kvctl_ok(&cluster, &["join", "n5", "--now", "--wait", "--yes"]).await?;
+    let ledger = Arc::new(Ledger::default());
+    let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
+    held.set("copying")?;
+    repair_after(&cluster, "1s").await?;
+    cluster.node(LOST).kill()?;
+    let first = wait_plan(&cluster, "the repair", 1, PLAN_DEADLINE, |_| true).await?;
+    ensure!(first.moves.iter().any(|it| it.gain.as_deref() == Some("n5")), "{first:?}");
+    cluster.node(second).kill()?;
+    held.release()?;
+    let finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
+    wait_plan(&cluster, "the end of the repairs", 2, PLAN_DEADLINE, finished).await?;
+    wait_check(&cluster, PLAN_DEADLINE).await?;
+    load.stop().await?;
+    ledger.check_through(&cluster.addresses(), 0).await?;
     cluster.finish()
 }
 

@@ -42,6 +42,7 @@ async fn with_each_node_in_maintenance_while_it_restarts_no_write_through_the_ot
         cluster.node(node).terminate(STOP_DEADLINE).await?;
         cluster.node(node).start()?;
         kvctl_ok(&cluster, &["node", "wait", &name, "--max-wait", "30s"]).await?;
+        cluster.ask(node, "/readyz").await?;
         ensure!(cluster.info(node).await?.leaders == 0, "{name} leads partitions again");
         kvctl_ok(&cluster, &["node", "maintenance", "off", &name]).await?;
 

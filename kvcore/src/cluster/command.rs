@@ -205,6 +205,9 @@ impl ClusterCommand {
             | Self::CreateAccessToken { .. }
             | Self::RevokeAccessToken(_) => Level::FOURTH,
             Self::RecoverPartitions(_) | Self::Overtake | Self::KeepLaterRing(_) => Level::EIGHTH,
+            Self::Stage(Change::Rezone { .. }) => Level::NINTH,
+            Self::StageAll(changes) if has_rezone(changes) => Level::NINTH,
+            Self::Apply(proposal) if has_rezone(&proposal.changes) => Level::NINTH,
             Self::Apply(proposal) if proposal.kind == PlanKind::Repair => Level::SECOND,
             Self::Configure(change) => change.since(),
             Self::Register(_)
@@ -226,6 +229,10 @@ impl ClusterCommand {
             | Self::RaiseLevel { .. } => Level::FIRST,
         }
     }
+}
+
+fn has_rezone(changes: &[Change]) -> bool {
+    changes.iter().any(|change| matches!(change, Change::Rezone { .. }))
 }
 
 /// A plan to be applied: the ring was computed before, from this base and these changes.
@@ -291,10 +298,8 @@ pub enum ClusterRefusal {
         /// The node that has it.
         owner: NodeId,
     },
-    /// The zone of a node that holds tokens cannot change.
-    #[error(
-        "node {node} owns partitions in zone {zone:?}; drain it before it moves to another zone"
-    )]
+    /// The zone of a node that holds tokens changes only by a plan.
+    #[error("node {node} is in zone {zone} in the ring; change that with `kvctl rezone`")]
     ZoneInUse {
         /// The node.
         node: NodeId,

@@ -30,7 +30,8 @@ pub struct HealthSettings {
 /// starts with a fresh one and gives every node the benefit of the doubt.
 #[derive(Debug)]
 pub struct HealthMonitor {
-    settings: HealthSettings,
+    /// When a node counts as suspect, and when as down.
+    pub settings: HealthSettings,
     nodes: BTreeMap<NodeId, Pulse>,
 }
 

@@ -137,7 +137,8 @@ fn replaced(changes: &[Change]) -> impl Iterator<Item = NodeId> {
         | Change::Drain(_)
         | Change::Remove(_)
         | Change::Replace { .. }
-        | Change::Reweight { .. } => None,
+        | Change::Reweight { .. }
+        | Change::Rezone { .. } => None,
     })
 }
 

@@ -14,7 +14,9 @@ use placement::{
 
 use super::command::{ClusterOutcome, ClusterRefusal, PlanProposal};
 use super::names::dismiss_others;
-use super::rules::{check_down, check_lost, check_nodes, check_protected, is_repair};
+use super::rules::{
+    check_alone, check_down, check_lost, check_nodes, check_protected, follow_zones, is_repair,
+};
 use super::state::{ClusterState, Departure, EpochRecord, NodeRecord};
 use super::voters::choose_group0;
 use crate::level::Level;
@@ -107,23 +109,6 @@ pub(super) fn apply_order(state: &mut ClusterState, order: PlanProposal) -> Appl
 
 fn is_barred(state: &ClusterState, change: &Change) -> bool {
     change.lost().is_some_and(|node| state.is_barred(node))
-}
-
-/// The cluster gives up one node at a time, and never more than that, but for those that a recovery has barred.
-fn check_alone(state: &ClusterState, changes: &[Change]) -> Result<(), ClusterRefusal> {
-    if changes.iter().all(|change| is_barred(state, change)) {
-        return Ok(());
-    }
-    if let Some(plan) = state.repair_under_way() {
-        return Err(ClusterRefusal::PlanUnderWay { plan: plan.id });
-    }
-    match changes {
-        [change] if change.lost().is_some() => Ok(()),
-        _ => {
-            let reason = "a repair must evict exactly one node".to_owned();
-            Err(ClusterRefusal::IllegalRing { reason })
-        }
-    }
 }
 
 /// Operators find what they had staged, and the changes of a plan that gave way to a repair.
@@ -365,6 +350,7 @@ pub(super) fn publish(
             moved.residue = moved.residue.filter(|residue| !gains.contains(residue));
         }
     }
+    follow_zones(state);
     bar_lost(state, id, epoch, &waited_for);
     choose_group0(state);
     Ok(ClusterOutcome::Done)

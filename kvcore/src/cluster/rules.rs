@@ -8,6 +8,7 @@ use placement::{Change, NodeId, Ring, Topology, check_protection};
 
 use super::command::ClusterRefusal;
 use super::state::ClusterState;
+use crate::level::Level;
 
 /// Whether changes only give up nodes as lost. Such a plan restores redundancy and goes first: it takes the
 /// place of one whose ring is not published yet.
@@ -63,7 +64,57 @@ pub(super) fn check_protected(
     })
 }
 
+/// The cluster evicts one more node at a time, but for those that a recovery has barred. It begins no repair during
+/// another, unless that one is stalled.
+pub(super) fn check_alone(state: &ClusterState, changes: &[Change]) -> Result<(), ClusterRefusal> {
+    if changes.iter().all(|change| change.lost().is_some_and(|node| state.is_barred(node))) {
+        return Ok(());
+    }
+    let mut earlier = BTreeSet::new();
+    if let Some(plan) = state.repair_under_way() {
+        if state.stalling(plan).next().is_none() {
+            return Err(ClusterRefusal::PlanUnderWay { plan: plan.id });
+        }
+        earlier.extend(plan.lost());
+    }
+    let further = changes.iter().filter_map(Change::lost).filter(|node| !earlier.contains(node));
+    if is_repair(changes) && further.count() <= 1 {
+        return Ok(());
+    }
+    Err(ClusterRefusal::IllegalRing { reason: "a repair must evict exactly one node".to_owned() })
+}
+
+/// The directory has each member in the zone that the ring has for it.
+pub(super) fn follow_zones(state: &mut ClusterState) {
+    for spec in state.ring.nodes().iter().filter(|_| state.level >= Level::NINTH) {
+        let known = state.nodes.get_mut(&spec.id).map(|record| &mut record.registration.zone);
+        if let Some(zone) = known.filter(|zone| **zone != spec.zone) {
+            *zone = spec.zone.clone();
+            state.directory_revision += 1;
+        }
+    }
+}
+
 impl ClusterState {
+    /// The nodes of an unpublished plan's ring that are down. Earlier versions wait for them.
+    pub(crate) fn stalling<'a>(&'a self, plan: &'a Plan) -> impl Iterator<Item = NodeId> + 'a {
+        let nodes = plan.topology.nodes().iter().map(|node| node.id);
+        nodes.filter(|node| plan.is_moving() && self.level >= Level::NINTH && self.is_down(*node))
+    }
+
+    /// The evictions that have yet to be published. A plan that evicts another node takes the place of theirs, so it has
+    /// to carry them on.
+    #[must_use]
+    pub fn pending_evictions(&self) -> Vec<Change> {
+        let moving = self.plans.iter().filter(|plan| plan.is_moving()).flat_map(|it| &it.changes);
+        let mut changes: Vec<Change> = moving.filter(|it| it.lost().is_some()).cloned().collect();
+        changes.retain(|it| it.nodes().all(|node| (Some(node) == it.lost()) == self.is_down(node)));
+        let mut barred = self.barred_members();
+        barred.retain(|node| changes.iter().all(|change| change.lost() != Some(*node)));
+        changes.extend(barred.into_iter().map(Change::Remove));
+        changes
+    }
+
     /// A plan that rebuilds the replicas of a node that is gone, and has yet to get there by itself.
     pub(crate) fn repair_under_way(&self) -> Option<&Plan> {
         let mut open = self.plans.iter().filter(|plan| !plan.is_over());

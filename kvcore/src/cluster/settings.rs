@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::Since;
 use crate::level::Level;
+use crate::settings::{ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX};
 
 /// Limits on copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +46,9 @@ pub struct ClusterSettings {
     /// Milliseconds after which the copies of a partition are compared again: 0 for never, none for the default.
     #[serde(with = "Since::<3>")]
     pub scrub_every_ms: Option<u64>,
+    /// The election timeout in milliseconds; none for the default.
+    #[serde(with = "Since::<9>")]
+    pub election_timeout_ms: Option<u64>,
 }
 
 /// Bytes per second of copies unless set otherwise: a fifth of what one core can send, checksum and
@@ -74,6 +78,7 @@ impl ClusterSettings {
             repair_after_ms: None,
             group0_voters: None,
             scrub_every_ms: None,
+            election_timeout_ms: None,
         }
     }
 
@@ -107,6 +112,13 @@ impl ClusterSettings {
         (!every.is_zero()).then_some(every)
     }
 
+    /// The election timeout. Members can set any number, and leases rest on the shortest.
+    #[must_use]
+    pub fn election_timeout(&self) -> Duration {
+        let set = Duration::from_millis(self.election_timeout_ms.unwrap_or(0));
+        set.clamp(ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX)
+    }
+
     /// Voters of group 0 where there are enough nodes. Members can set any number, and without voters there is no group.
     #[must_use]
     pub fn group0_voters(&self) -> u32 {
@@ -132,13 +144,18 @@ pub struct SettingsChange {
     /// Milliseconds after which the copies of a partition are compared again; 0 for never.
     #[serde(with = "Since::<3>")]
     pub scrub_every_ms: Option<u64>,
+    /// The election timeout in milliseconds.
+    #[serde(with = "Since::<9>")]
+    pub election_timeout_ms: Option<u64>,
 }
 
 impl SettingsChange {
     /// The feature level from which on such a change can be made.
     #[must_use]
     pub fn since(&self) -> Level {
-        if self.scrub_every_ms.is_some() {
+        if self.election_timeout_ms.is_some() {
+            Level::NINTH
+        } else if self.scrub_every_ms.is_some() {
             Level::THIRD
         } else if self.repair_after_ms.is_some() || self.group0_voters.is_some() {
             Level::SECOND
@@ -158,6 +175,7 @@ impl ClusterSettings {
             repair_after_ms,
             group0_voters,
             scrub_every_ms,
+            election_timeout_ms,
         } = change;
         self.copy.bytes_per_second = copy_bytes_per_second.unwrap_or(self.copy.bytes_per_second);
         self.copy.moves_per_node = moves_per_node.map_or(self.copy.moves_per_node, |it| it.max(1));
@@ -165,5 +183,6 @@ impl ClusterSettings {
         self.repair_after_ms = repair_after_ms.or(self.repair_after_ms);
         self.group0_voters = group0_voters.or(self.group0_voters);
         self.scrub_every_ms = scrub_every_ms.or(self.scrub_every_ms);
+        self.election_timeout_ms = election_timeout_ms.or(self.election_timeout_ms);
     }
 }

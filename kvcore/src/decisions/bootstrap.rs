@@ -28,6 +28,8 @@ pub struct FoundingOptions {
     pub vnodes_per_node: u32,
     /// How tokens are placed.
     pub policy: TokenPolicy,
+    /// The election timeout in milliseconds; none for the default.
+    pub election_timeout_ms: Option<u64>,
 }
 
 /// A node as it responded at an address.
@@ -298,7 +300,15 @@ pub fn first_state(
     if let Some(seed) = seed {
         return Err(InitError::Seed(seed));
     }
-    Ok(found(&Founding {
+    let outdated = candidates.iter().find(|it| it.level < Level::NINTH);
+    if let Some(outdated) = outdated.filter(|_| options.election_timeout_ms.is_some()) {
+        return Err(InitError::Refused {
+            address: outdated.address.clone(),
+            cluster,
+            reason: "its version cannot set the election timeout: upgrade it".to_owned(),
+        });
+    }
+    let mut state = found(&Founding {
         cluster,
         founders: candidates.iter().map(|it| it.registration.clone()).collect(),
         partition_bits: options.partition_bits,
@@ -307,7 +317,9 @@ pub fn first_state(
         policy: options.policy,
         now_ms,
         level: candidates.iter().map(|it| it.level).min().unwrap_or_default(),
-    })?)
+    })?;
+    state.settings.election_timeout_ms = options.election_timeout_ms;
+    Ok(state)
 }
 
 /// Checks that a node may accept a first state. The node that runs the bootstrap knows only its own seeds, so each

@@ -50,7 +50,8 @@ impl EvictionTimers {
     /// Decides whom to evict. A new node that has registered under the old one's name takes its place; otherwise all
     /// others do.
     pub fn decide(&mut self, state: &ClusterState, now: Time) -> Eviction {
-        let change = |old| match state.successor(old).and_then(|new| state.spec(new)) {
+        let successor = |old| state.successor(old).filter(|new| !state.is_down(*new));
+        let change = |old| match successor(old).and_then(|new| state.spec(new)) {
             Some(new) => Change::ReplaceLost { old, new },
             None => Change::Remove(old),
         };
@@ -99,7 +100,8 @@ pub enum RepairObstacle {
 /// The members that are to be given up now, if there are any, with what stands against it.
 ///
 /// `down_for` tells for how long nodes have been down. One is given up at a time, the longest absent first; those that
-/// a recovery has barred go at once and together. Whoever is in maintenance is expected back.
+/// a recovery has barred go at once and together. A repair that waits for an overdue node starts over without
+/// that node too. Whoever is in maintenance is expected back.
 #[must_use]
 pub fn overdue(
     state: &ClusterState,
@@ -109,20 +111,26 @@ pub fn overdue(
     if !barred.is_empty() {
         let leave = |plan: &Plan| barred.iter().all(|node| plan.lost().any(|lost| lost == *node));
         let is_under_way = state.plans.iter().any(|plan| plan.is_moving() && leave(plan));
-        return (!is_under_way).then_some((barred, Ok(())));
+        if !is_under_way {
+            return Some((barred, Ok(())));
+        }
     }
     let after = state.settings.repair_after().filter(|_| state.level >= Level::SECOND)?;
-    if state.repair_under_way().is_some() {
-        return None;
-    }
     let is_overdue = |node: &NodeId| {
         state.is_down(*node)
             && !state.maintenance.contains(node)
             && down_for.get(node).is_some_and(|it| *it >= after)
     };
-    let members = state.ring.nodes().iter().map(|node| node.id).filter(is_overdue);
-    let node = members.max_by_key(|node| (down_for[node], *node))?;
-    Some((BTreeSet::from([node]), obstacle(state, node).map_or(Ok(()), Err)))
+    let (mut nodes, candidates): (BTreeSet<NodeId>, Vec<NodeId>) = match state.repair_under_way() {
+        None if !barred.is_empty() => return None,
+        Some(plan) => (plan.lost().collect(), state.stalling(plan).collect()),
+        None => (BTreeSet::new(), state.ring.nodes().iter().map(|node| node.id).collect()),
+    };
+    let node =
+        candidates.into_iter().filter(is_overdue).max_by_key(|node| (down_for[node], *node))?;
+    // A replacement that has died is not in the ring yet.
+    nodes.extend(state.ring.topology().get(node).map(|member| member.id));
+    Some((nodes, obstacle(state, node).map_or(Ok(()), Err)))
 }
 
 fn obstacle(state: &ClusterState, node: NodeId) -> Option<RepairObstacle> {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use placement::{NodeId, NodeName, PartitionId};
 
+use super::links::Links;
 use crate::cluster::{ClusterState, Health};
 use crate::report::Reports;
 
@@ -16,10 +17,12 @@ pub struct StillNeeded {
     pub missing: Vec<NodeName>,
     /// Those that are up, but behind.
     pub behind: Vec<NodeName>,
+    /// Those that are up, but cannot reach each other.
+    pub cut: Vec<NodeName>,
 }
 
-/// Checks that no partition would lose its majority with this node only because others of its replicas are missing or
-/// behind. A replica counts once the `latest` reports show that it has applied what the `first` show as committed, so
+/// Checks that no partition would lose its majority with this node only because others of its replicas are missing,
+/// behind or cut from each other. A replica counts once the `latest` reports show that it has applied what the `first` show as committed, so
 /// ongoing writes do not keep it from counting.
 ///
 /// # Errors
@@ -46,14 +49,18 @@ pub fn check(
             awaited.extend(unfit);
         }
     }
-    if partitions == 0 {
+    let links = Links::of(latest);
+    let stopped = links.stopped(&links.affected(state), |lost| lost == node) as usize;
+    if partitions == 0 && stopped == 0 {
         return Ok(());
     }
-    let names = |up: bool| {
-        let nodes = awaited.iter().filter(|other| is_up(other) == up);
-        nodes.filter_map(|it| Some(state.nodes.get(it)?.registration.name.clone())).collect()
-    };
-    Err(StillNeeded { partitions, missing: names(false), behind: names(true) })
+    let name = |node: &NodeId| Some(state.nodes.get(node)?.registration.name.clone());
+    let names =
+        |up: bool| awaited.iter().filter(|other| is_up(other) == up).filter_map(name).collect();
+    let cut = links.cuts().filter(|_| stopped > 0).flat_map(<[NodeId; 2]>::from);
+    let cut: BTreeSet<NodeName> = cut.filter_map(|node| name(&node)).collect();
+    let (partitions, cut) = (partitions.max(stopped), cut.into_iter().collect());
+    Err(StillNeeded { partitions, missing: names(false), behind: names(true), cut })
 }
 
 fn current_replicas(first: &Reports, latest: &Reports) -> BTreeSet<(PartitionId, NodeId)> {
@@ -63,8 +70,12 @@ fn current_replicas(first: &Reports, latest: &Reports) -> BTreeSet<(PartitionId,
         *index = replica.raft.commit.max(*index);
     }
     let replicas = latest.iter().flat_map(|(node, it)| it.replicas.iter().map(|it| (*node, it)));
+    let led = replicas.clone().filter(|(_, it)| it.raft.leader.is_some());
+    let led: BTreeSet<PartitionId> = led.map(|(_, it)| it.partition).collect();
     let current = replicas.filter(|(_, it)| {
+        // A restarted replica can neither vote nor take over before it has heard from its leader.
         !it.raft.is_set_aside
+            && (it.raft.leader.is_some() || !led.contains(&it.partition))
             && committed.get(&it.partition).is_some_and(|at| it.raft.applied >= *at)
     });
     current.map(|(node, it)| (it.partition, node)).collect()

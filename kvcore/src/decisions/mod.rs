@@ -5,6 +5,7 @@
 
 pub mod bootstrap;
 pub mod eviction;
+pub mod links;
 pub mod maintenance;
 pub mod readiness;
 pub mod recovery;

@@ -1,19 +1,19 @@
 //! Which replicas live, and hence what can be served: the cluster state held against what nodes report.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use placement::{Availability, Group, NodeId, PartitionId, Voter, VoterState, Zone};
 
+use super::links::Links;
 use crate::cluster::ClusterState;
 use crate::ids::GroupId;
 use crate::report::{NodeReport, Part, RaftReport, Reports};
+use crate::settings::BEHIND_BYTES;
 
 /// A voter is behind when it lacks more log entries than this, or any that its leader does not have any more.
 /// Reports are not of one moment, and what is written in between is no lag: the bound is chosen to be well above
 /// that, not measured.
 const BEHIND_ENTRIES: u64 = 10_000;
-/// It is also behind when the entries that it lacks take more bytes than this, at the average size on the leader's node.
-const BEHIND_BYTES: u64 = 16 << 20;
 
 /// The cluster as one node sees it.
 pub struct Survey<'a, F> {
@@ -33,7 +33,28 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
     pub fn partitions(&self) -> Availability {
         let copies = self.state.ring.replication_factor().as_usize();
         let groups = self.partition_groups().into_iter().map(|(_, group)| group);
-        Availability::of(groups, copies, |node| self.zone_of(node))
+        let mut availability = Availability::of(groups, copies, |node| self.zone_of(node));
+        self.add_cuts(&mut availability);
+        availability
+    }
+
+    /// Where two voters cannot reach each other, the loss of one more node can stop a partition that keeps its majority.
+    fn add_cuts(&self, availability: &mut Availability) {
+        let links = Links::of(self.reports);
+        let affected = links.affected(self.state);
+        let critical = links.critical(&affected);
+        for zone in critical.iter().filter_map(|node| self.zone_of(*node)).collect::<BTreeSet<_>>()
+        {
+            let stopped = links.stopped(&affected, |node| self.zone_of(node) == Some(zone));
+            raise(&mut availability.stopped_by_zone, zone.clone(), stopped);
+        }
+        for node in critical {
+            raise(
+                &mut availability.stopped_by_node,
+                node,
+                links.stopped(&affected, |it| it == node),
+            );
+        }
     }
 
     /// Whether the group that replicates the cluster state can decide.
@@ -151,6 +172,12 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
             voters_outgoing: voters(&newest.voters_outgoing),
             has_leader,
         }
+    }
+}
+
+fn raise<K: Ord>(counts: &mut BTreeMap<K, u32>, key: K, count: u32) {
+    if count > counts.get(&key).copied().unwrap_or(0) {
+        counts.insert(key, count);
     }
 }
 

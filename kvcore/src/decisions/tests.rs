@@ -5,6 +5,7 @@ use placement::{Change, Epoch, NodeId, PartitionId};
 
 use super::bootstrap::{self, Candidate, InitError, Membership, SeedInCluster};
 use super::eviction::{Eviction, EvictionTimers};
+use super::links;
 use super::maintenance::{self, StillNeeded};
 use super::readiness::{self, LocalGroup};
 use super::recovery;
@@ -160,9 +161,15 @@ fn maintenance_waits_for_a_replica_that_is_behind_but_not_for_later_writes() {
     let first = with_n2_at(10, 34, &state);
     let needed = maintenance::check(&state, node(1), &first, &with_n2_at(33, 40, &state));
     let behind = vec![registration(2, "b").name];
-    assert_eq!(needed, Err(StillNeeded { partitions: 1, missing: Vec::new(), behind }));
+    assert_eq!(
+        needed,
+        Err(StillNeeded { partitions: 1, missing: Vec::new(), behind, cut: Vec::new() })
+    );
     assert_eq!(maintenance::check(&state, node(1), &first, &with_n2_at(34, 40, &state)), Ok(()));
     assert_eq!(maintenance::check(&state, node(2), &first, &first), Ok(()));
+    let mut restarted = with_n2_at(34, 34, &state);
+    restarted.get_mut(&node(2)).unwrap().replicas[0].raft.leader = None;
+    assert!(maintenance::check(&state, node(1), &first, &restarted).is_err());
 }
 
 #[test]
@@ -224,4 +231,33 @@ fn a_node_accepts_only_a_first_state_that_names_it_and_displaces_no_cluster() {
     bootstrap::check_offer(node(4), &state, None).unwrap_err();
     let later = ClusterState { revision: Revision(2), ..state };
     bootstrap::check_offer(node(1), &later, None).unwrap_err();
+}
+
+/// Reports of three nodes, of which n1 and n2 reach each other only through n3.
+fn with_a_cut(state: &ClusterState) -> Reports {
+    let mut reports = reports(state, &[1, 2, 3]);
+    for (one, other) in [(1, 2), (2, 1)] {
+        reports.get_mut(&node(one)).unwrap().relayed.insert(node(other), node(3));
+    }
+    reports
+}
+
+#[test]
+fn the_only_node_between_two_others_is_needed() {
+    let state = three_nodes();
+    let reports = with_a_cut(&state);
+    let needed = maintenance::check(&state, node(3), &reports, &reports).unwrap_err();
+    let cut = vec![registration(1, "a").name, registration(2, "b").name];
+    assert_eq!((needed.partitions, needed.cut), (16, cut));
+    assert_eq!(maintenance::check(&state, node(1), &reports, &reports), Ok(()));
+    let at_risk = Survey { state: &state, reports: &reports, is_live: |_| true }.partitions();
+    assert_eq!(at_risk.stopped_by_node, BTreeMap::from([(node(3), 16)]));
+}
+
+#[test]
+fn a_node_that_another_hears_has_a_witness() {
+    let mut reports = reports(&three_nodes(), &[1, 3]);
+    assert_eq!(links::witness(&reports, node(2)), None);
+    reports.get_mut(&node(3)).unwrap().vitals.heard.insert(node(2));
+    assert_eq!(links::witness(&reports, node(2)), Some(node(3)));
 }

@@ -43,7 +43,7 @@ struct RollCall {
     since: Time,
 }
 
-/// An acknowledgement that took longer says too little of who lives now.
+/// An acknowledgement that took longer says too little of who lives now. Scaled.
 const ROLL_CALL_MAX: Duration = Duration::from_secs(1);
 
 /// What a change carries beside raft-rs's own form of it.
@@ -104,8 +104,9 @@ impl Changes {
         turn: &Turn<'_, R>,
     ) -> bool {
         let term = raft.term();
-        let is_open =
-            |call: &RollCall| call.term == term && turn.now.since(call.since) < ROLL_CALL_MAX;
+        let is_open = |call: &RollCall| {
+            call.term == term && turn.now.since(call.since) < turn.settings.scaled(ROLL_CALL_MAX)
+        };
         if let Some(call) = self.roll_call.filter(is_open) {
             let prs = raft.raw.raft.prs();
             let matched = |id: &ReplicaId| prs.get(id.get()).map_or(0, |progress| progress.matched);

@@ -1,12 +1,13 @@
 //! When a replica may vote, campaign or hold a lease, and how leadership is transferred.
 //!
 //! A lease rests on a promise. A follower that heard from its leader at time t neither votes nor campaigns before t +
-//! `Settings::vote_refusal`, by its own clock and regardless of its ticks. A restarted node does not remember t, so it
-//! waits one election timeout from its start. Only a request to campaign breaks the promise on purpose, so a leader
+//! `Settings::vote_refusal` as it was at t, by its own clock and regardless of its ticks. A restarted node does not
+//! remember t, so it waits one election timeout from its start. Only a request to campaign breaks the promise on purpose, so a leader
 //! that has started a transfer has no lease until the term changes.
 
 use raft::CAMPAIGN_TRANSFER;
 use std::hash::Hasher;
+use std::time::Duration;
 
 use raft::eraftpb::{Message, MessageType};
 use xxhash_rust::xxh3::Xxh3;
@@ -29,8 +30,10 @@ struct Transfer<R> {
 #[derive(Debug)]
 pub(crate) struct Leadership<R> {
     rank: u8,
-    started: Time,
-    heard: Option<Time>,
+    /// When all promises have ended that were made before the start.
+    recovered_at: Time,
+    /// When the promises to leaders end; none until one was heard.
+    promised_until: Option<Time>,
     led_since: Option<(Term, Time)>,
     transfer: Option<Transfer<R>>,
     /// The term in which a transfer was started: no lease in it.
@@ -40,11 +43,11 @@ pub(crate) struct Leadership<R> {
 }
 
 impl<R> Leadership<R> {
-    pub fn new(now: Time, rank: u8) -> Self {
+    pub fn new(now: Time, rank: u8, settings: &Settings) -> Self {
         Self {
             rank,
-            started: now,
-            heard: None,
+            recovered_at: now + settings.election_timeout,
+            promised_until: None,
             led_since: None,
             transfer: None,
             no_lease_in: None,
@@ -52,8 +55,20 @@ impl<R> Leadership<R> {
         }
     }
 
-    pub fn heard_from_leader(&mut self, now: Time) {
-        self.heard = Some(now);
+    pub fn heard_from_leader(&mut self, turn: &Turn<'_, R>) {
+        let until = turn.now + turn.settings.vote_refusal();
+        self.promised_until = self.promised_until.max(Some(until));
+    }
+
+    /// Tells the leader what is left of the promise, in the response to a round. It counts on the shortest promise
+    /// without being told.
+    pub fn stamp(&self, message: &mut Message, turn: &Turn<'_, R>) {
+        if confirms_round(message) {
+            let left = self.promised_until.unwrap_or(Time::ZERO).since(turn.now);
+            if left > turn.settings.vote_refusal_min() {
+                message.index = u64::try_from(left.as_millis()).unwrap_or(0);
+            }
+        }
     }
 
     /// The term that the replica was last seen to lead.
@@ -77,17 +92,14 @@ impl<R> Leadership<R> {
 
     /// Whether a promise forbids to vote or campaign now.
     pub fn promised(&self, turn: &Turn<'_, R>) -> bool {
-        let settings = turn.settings;
-        let restarted =
-            settings.tick * u32::try_from(settings.election_ticks).expect("a handful of ticks");
-        let just_started = !turn.faults.no_vote_refusal_after_restart()
-            && turn.now.since(self.started) < restarted;
+        let just_started =
+            !turn.faults.no_vote_refusal_after_restart() && turn.now < self.recovered_at;
         just_started || (!turn.faults.tick_bursts() && self.has_heard_lately(turn))
     }
 
     /// Whether a leader was heard so lately that it may hold a lease.
     pub fn has_heard_lately(&self, turn: &Turn<'_, R>) -> bool {
-        self.heard.is_some_and(|heard| turn.now.since(heard) < turn.settings.vote_refusal())
+        self.promised_until.is_some_and(|until| turn.now < until)
     }
 
     /// Whether a message asks for what this replica has promised not to do.
@@ -97,7 +109,7 @@ impl<R> Leadership<R> {
                 message.context.as_ref() != CAMPAIGN_TRANSFER && self.promised(turn)
             }
             MessageType::MsgTimeoutNow => {
-                !turn.faults.no_vote_refusal_after_restart() && self.heard.is_none()
+                !turn.faults.no_vote_refusal_after_restart() && self.promised_until.is_none()
             }
             _ => false,
         }
@@ -176,7 +188,7 @@ impl<R> Leadership<R> {
     /// Gives a transfer up that has not succeeded in time, so that proposals go on.
     pub fn end_overdue_transfer(&mut self, raft: &mut RaftGroup, turn: &mut Turn<'_, R>) {
         let overdue = self.transfer.as_ref().is_some_and(|transfer| {
-            turn.now.since(transfer.since) >= turn.settings.transfer_patience
+            turn.now.since(transfer.since) >= turn.settings.transfer_timeout()
         });
         if overdue && raft.is_leader() {
             raft.raw.raft.abort_leader_transfer();
@@ -190,6 +202,16 @@ impl<R> Leadership<R> {
             turn.reply_all(transfer.reply, &Reply::Done);
         }
     }
+}
+
+fn confirms_round(message: &Message) -> bool {
+    message.get_msg_type() == MessageType::MsgHeartbeatResponse && !message.context.is_empty()
+}
+
+/// For how long the sender of a response to a round has promised not to vote; zero for the shortest promise. It travels
+/// in a field that raft-rs does not use.
+pub(super) fn promise_in(message: &Message) -> Option<Duration> {
+    confirms_round(message).then(|| Duration::from_millis(message.index))
 }
 
 /// The best voter to hand leadership to: of the staying ones that `fit`, the one that has most. Of equals each

@@ -144,7 +144,7 @@ impl StateMachine {
                 let record_bytes = turn.record_bytes;
                 let mut records = TurnRecords { partition, generation, disk, written, turn };
                 let mut state = raft.raw.store().progress.state;
-                state.advance_clock(payload.clock_ms);
+                state.take_stamp(payload.stamp());
                 let mut outcomes = Vec::with_capacity(payload.commands.len());
                 for command in payload.commands {
                     match partition::apply(&mut state, &mut records, command) {

@@ -5,6 +5,7 @@
 
 mod birth;
 mod change;
+mod clock;
 mod expiry;
 mod fetch;
 mod freshness;

@@ -14,7 +14,7 @@ use crate::event::{NotLeader, Refusal, Reply};
 use crate::ids::{LogIndex, ReplicaId};
 use crate::level::Level;
 use crate::message::DiskRoom;
-use crate::partition::{Command, Condition, EntryPayload, Room, WriteOutcome};
+use crate::partition::{Command, Condition, EntryPayload, Room, Stamp, WriteOutcome};
 use crate::time::Time;
 
 /// How many times more log is kept while a member is in maintenance.
@@ -159,18 +159,21 @@ impl<R> Proposer<R> {
         if self.waiting.not_before > turn.now + turn.settings.tick {
             return;
         }
-        let clock_ms = raft.clock_ms(turn);
+        let stamp = raft.stamp(turn);
         let has_endings = raft.log().progress.state.has_endings();
-        if clock_ms.is_none() && self.waiting.needs_time(has_endings) {
+        if stamp.is_none() && self.waiting.needs_time(has_endings) {
             // A new leader hears the clocks of most voters within two heartbeats.
             return;
         }
         self.truncate_beside_large_commands(raft, transfers, turn);
         while !self.waiting.commands.is_empty() {
-            let clock_ms = clock_ms.unwrap_or(0);
-            let (data, replies) = self.next_payload(raft, turn.settings.entry_bytes_max, clock_ms);
+            let bytes_max = turn.settings.entry_bytes_max;
+            let (data, replies) = self.next_payload(raft, bytes_max, stamp.unwrap_or_default());
             match raft.raw.propose(Vec::new(), data) {
-                Ok(()) => self.note_proposal(raft, replies, turn.now),
+                Ok(()) => {
+                    raft.stamped = stamp.map(|it| (it, raft.term(), turn.now)).or(raft.stamped);
+                    self.note_proposal(raft, replies, turn.now);
+                }
                 Err(_) => {
                     self.truncating = None;
                     let overloaded = Reply::Refused(Refusal::Overloaded);
@@ -199,7 +202,7 @@ impl<R> Proposer<R> {
         &mut self,
         raft: &RaftGroup,
         bytes_max: usize,
-        clock_ms: u64,
+        Stamp { clock_ms, ahead_ms }: Stamp,
     ) -> (Vec<u8>, Vec<Option<R>>) {
         let mut replies = Vec::new();
         match raft.group.partition() {
@@ -214,9 +217,10 @@ impl<R> Proposer<R> {
                 (codec::encode(&commands), replies)
             }
             Some(_) => {
-                let mut payload = EntryPayload { clock_ms, ..EntryPayload::default() };
-                // The partition's clock does not go back: after most clocks were wrong it may be ahead for long.
-                let ahead_ms = raft.log().progress.state.clock_ms.saturating_sub(clock_ms);
+                let mut payload = EntryPayload { commands: Vec::new(), clock_ms, ahead_ms };
+                // The partition's clock does not go back, so it may be further ahead than its offset says.
+                let ahead_ms =
+                    ahead_ms + raft.log().progress.state.clock_ms.saturating_sub(clock_ms);
                 let mut bytes = 0;
                 while let Some((work, reply)) = self.waiting.commands.pop_front() {
                     let Work::Partition(mut command) = work else { continue };
@@ -232,6 +236,13 @@ impl<R> Proposer<R> {
                 }
                 (payload.encode(), replies)
             }
+        }
+    }
+
+    /// Proposes an entry for nothing but the time, if that is due and no other entry is about to carry it.
+    pub fn propose_time(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        if !self.has_waiting() && raft.is_stamp_due(turn) {
+            self.submit(raft, Work::Partition(Command::Tick), None, turn);
         }
     }
 
@@ -311,7 +322,7 @@ fn read_only<R>(raft: &RaftGroup, work: &Work, turn: &Turn<'_, R>) -> Option<Rep
     let Work::Partition(command) = work else { return None };
     let state = &raft.log().progress.state;
     state.read_only_until(0)?;
-    let until_ms = state.read_only_until(raft.clock_ms(turn).unwrap_or(state.clock_ms))?;
+    let until_ms = state.read_only_until(raft.partition_ms(turn))?;
     command.changes_keys().then_some(Reply::Written(WriteOutcome::ReadOnly { until_ms }))
 }
 

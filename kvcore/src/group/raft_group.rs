@@ -15,9 +15,9 @@ use super::turn::Turn;
 use crate::configuration::Configuration;
 use crate::event::Effect;
 use crate::ids::{Generation, GroupId, LogIndex, ReplicaId, Term};
-use crate::level::Level;
+use crate::partition::Stamp;
 use crate::read_gate::ReadGate;
-use crate::settings::Settings;
+use crate::settings::{BEHIND_BYTES, Settings};
 use crate::storage::{BootReplica, StoreError, WriteOp};
 use crate::time::Time;
 
@@ -26,7 +26,7 @@ pub(crate) const RANK_MAX: u8 = 7;
 
 /// Senders remembered per replica; more than any configuration has.
 const SENDERS_MAX: usize = 16;
-/// A follower that has answered within this time is alive: five heartbeats.
+/// A follower that has answered within this time is alive: five heartbeats. Scaled.
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
 
 /// The Raft state of one replica.
@@ -38,10 +38,12 @@ pub(crate) struct RaftGroup {
     /// Whether the replica's record and its progress have changed in this turn.
     pub(super) record_dirty: bool,
     pub(super) progress_dirty: bool,
+    /// The last stamp that this replica has proposed as a leader, with its term and the time.
+    pub(super) stamped: Option<(Stamp, Term, Time)>,
     condition: Condition,
     /// Nodes that messages came from, for replicas that the configuration here does not name yet.
     senders: BTreeMap<ReplicaId, NodeId>,
-    /// When each other replica was heard last. raft-rs forgets at every check of its quorum whom it
+    /// Until when each other replica counts as heard. raft-rs forgets at every check of its quorum whom it
     /// has heard, until they answer again: that is no sign of death.
     heard: BTreeMap<ReplicaId, Time>,
 }
@@ -105,7 +107,7 @@ impl RaftGroup {
         let raw = RawNode::new(&config, log, &logger)
             .expect("the configuration is made of validated settings");
         gate.note_applied(progress.applied.index, generation);
-        gate.note_applied_clock(progress.state.clock_ms);
+        gate.note_applied_clock(&progress.state);
         gate.note_commit(progress.commit);
         if raw.store().record.is_set_aside {
             gate.close();
@@ -117,6 +119,7 @@ impl RaftGroup {
             gate: Arc::new(gate),
             record_dirty: false,
             progress_dirty: false,
+            stamped: None,
             condition: Condition::Sound,
             senders: BTreeMap::new(),
             heard: BTreeMap::new(),
@@ -134,8 +137,8 @@ impl RaftGroup {
     }
 
     /// A follower has responded to this leader.
-    pub fn note_heard(&mut self, follower: ReplicaId, now: Time) {
-        self.heard.insert(follower, now);
+    pub fn note_heard<R>(&mut self, follower: ReplicaId, turn: &Turn<'_, R>) {
+        self.heard.insert(follower, turn.now + turn.settings.scaled(HEARD_WITHIN));
     }
 
     /// The data cannot be read or relied on.
@@ -279,7 +282,16 @@ impl RaftGroup {
 
     /// Whether a follower has answered this leader lately.
     pub fn is_heard(&self, replica: ReplicaId, now: Time) -> bool {
-        self.heard.get(&replica).is_some_and(|at| now.since(*at) < HEARD_WITHIN)
+        self.heard.get(&replica).is_some_and(|until| now < *until)
+    }
+
+    /// Whether a follower lacks many bytes of what is committed, at the average size of this log's entries.
+    pub fn lacks_much(&self, replica: ReplicaId) -> bool {
+        let log = self.log();
+        let entries = log.last().get().saturating_sub(log.record.truncated.index.get());
+        let matched = self.raw.raft.prs().get(replica.get()).map_or(0, |it| it.matched);
+        let lacks = self.committed().get().saturating_sub(matched);
+        lacks.saturating_mul(log.progress.log_bytes / entries.max(1)) > BEHIND_BYTES
     }
 
     /// Whether a follower has everything and has acknowledged lately.
@@ -307,7 +319,7 @@ impl RaftGroup {
             let lacks = progress.map_or(last, |it| last.saturating_sub(it.matched));
             let lives = member.replica == self.id
                 || (self.is_heard(member.replica, now) && is_fit(member.node));
-            let healthy = lives && lacks <= migration::LAG_MAX;
+            let healthy = lives && lacks <= migration::LAG_MAX && !self.lacks_much(member.replica);
             voters.healthy += usize::from(healthy);
             voters.backlog += if member.replica == self.id { 0 } else { lacks };
         }
@@ -350,37 +362,6 @@ impl RaftGroup {
                 progress.become_probe();
                 (progress.matched, progress.next_idx) = (0, next);
             }
-        }
-    }
-
-    /// What time it is for this group, by the median of its voters' clocks; none if that is not known yet, nor below the
-    /// level that has it.
-    pub fn clock_ms<R>(&self, turn: &Turn<'_, R>) -> Option<u64> {
-        if turn.level < Level::SECOND {
-            return None;
-        }
-        if turn.faults.own_clock() {
-            return Some(turn.clocks.own_ms(turn.now));
-        }
-        let configuration = self.configuration();
-        let node = |id: &ReplicaId| configuration.node_of(*id);
-        let (here, voters) = (node(&self.id)?, configuration.voters.iter().filter_map(node));
-        let before_ms = self.log().progress.state.clock_ms;
-        turn.clocks.median_ms(here, voters, before_ms, turn.now)
-    }
-
-    /// What time it is for the partition: never earlier than its log says, even if clocks were set back.
-    pub fn partition_ms<R>(&self, turn: &Turn<'_, R>) -> u64 {
-        self.clock_ms(turn).unwrap_or(0).max(self.log().progress.state.clock_ms)
-    }
-
-    /// Tells readers what time it is for the partition. While that is not known, they get the latest that it can be: they
-    /// ask for an entry with the time before they say that a value has expired.
-    pub fn show_clock<R>(&self, turn: &Turn<'_, R>) {
-        let state = self.log().progress.state;
-        if state.has_endings() {
-            let clock_ms = self.clock_ms(turn).unwrap_or_else(|| turn.clocks.latest_ms(turn.now));
-            self.gate.note_clock(clock_ms.max(state.clock_ms), turn.now);
         }
     }
 

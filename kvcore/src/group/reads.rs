@@ -1,7 +1,11 @@
 //! Linearizable reads that need a round: a quorum confirms the leader, then the read waits until
 //! what was committed at its arrival is applied. A confirmed round also grants the lease.
 
-use super::leadership::Leadership;
+use std::time::Duration;
+
+use raft::eraftpb::Message;
+
+use super::leadership::{Leadership, promise_in};
 use super::raft_group::RaftGroup;
 use super::turn::Turn;
 use crate::event::{NotLeader, Refusal, Reply};
@@ -28,6 +32,8 @@ struct Round<R> {
     /// When it was sent; `None` if the configuration changed since, which bars it from granting a
     /// lease.
     sent: Option<Time>,
+    /// The shortest promise among the responses so far.
+    promised: Duration,
     reads: Vec<R>,
 }
 
@@ -86,6 +92,7 @@ impl<R> Reads<R> {
             context: context.clone(),
             term: raft.term(),
             sent: Some(turn.now),
+            promised: Duration::MAX,
             reads: std::mem::take(&mut self.waiting),
         });
         self.renewal_wanted = false;
@@ -98,6 +105,15 @@ impl<R> Reads<R> {
         raft.gate.set_lease(Time::ZERO);
         if let Some(round) = &mut self.round {
             round.sent = None;
+        }
+    }
+
+    /// Notes what a follower has promised, before raft-rs counts its response.
+    pub fn note_response(&mut self, message: &Message) {
+        if let Some(round) = self.round.as_mut().filter(|round| round.context == message.context)
+            && let Some(promised) = promise_in(message)
+        {
+            round.promised = round.promised.min(promised);
         }
     }
 
@@ -121,7 +137,7 @@ impl<R> Reads<R> {
             let votes = raft.configuration().is_voter(raft.id);
             assert!(votes || turn.faults.leader_outside_serves(), "who holds a lease has a vote");
             let counted_from = if turn.faults.lease_from_receipt() { turn.now } else { sent };
-            raft.gate.set_lease(counted_from + turn.settings.lease());
+            raft.gate.set_lease(counted_from + turn.settings.lease(round.promised));
         }
         if !round.reads.is_empty() {
             self.confirmed.push((index, round.reads));

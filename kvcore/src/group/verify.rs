@@ -130,7 +130,7 @@ impl Verifier {
                     Some(Boundary { index, at_leisure: *outcome == WriteOutcome::Scrub });
             } else if let WriteOutcome::Compared { differ } = *outcome {
                 let log = raft.raw.mut_store();
-                log.record.compared = Comparison { at_ms: log.progress.state.clock_ms, differ };
+                log.record.compared = Comparison { at_ms: log.progress.state.wall_ms(), differ };
                 raft.record_dirty = true;
             }
         }
@@ -262,7 +262,8 @@ impl Verifier {
             *again_at = turn.now;
         }
         let Some(asked) = &self.asked else { return };
-        let first = if asked.is_scrub() { SCRUB_PATIENCE } else { turn.settings.verify_patience };
+        let for_move = turn.settings.scaled(turn.settings.verify_patience);
+        let first = if asked.is_scrub() { SCRUB_PATIENCE } else { for_move };
         let patience = patience(first, self.overdue);
         let configuration = raft.configuration();
         let silent = |member: &Member| {
@@ -293,6 +294,7 @@ impl Verifier {
     ) {
         if digest.is_none() && raft.is_damaged() {
             // It takes its data from another, and is compared again after that.
+            self.asked = None;
             return;
         }
         if raft.is_leader() {
@@ -321,6 +323,12 @@ impl Verifier {
         let leads = raft.is_leader();
         let Some(asked) = &mut self.asked else { return };
         if !leads || asked.term != term || asked.index != index {
+            return;
+        }
+        let has_source = raft.configuration().voters.iter().any(|voter| *voter != replica);
+        if digest.is_none() && has_source && !asked.is_scrub() {
+            // That is no difference: the replica takes a snapshot, and the move is compared again.
+            self.asked = None;
             return;
         }
         asked.digests.insert(replica, digest);

@@ -1,12 +1,14 @@
 //! The turn: events in, one batch, effects out.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use placement::NodeId;
 
 use super::control::Control;
 use super::disk::DiskWatch;
 use super::dispatch::Parts;
+use super::election_timeout::ElectionTimeout;
 use super::host::{Host, Scope};
 use super::shard::Shard;
 use crate::clocks::{Clocks, ClusterClock};
@@ -17,7 +19,8 @@ use crate::flow::Flow;
 use crate::group::{CopyState, GroupSummary, Heartbeats, LearnerMail, Origin, Replica, Turn};
 use crate::identity::Provenance;
 use crate::ids::{GroupId, ReplicaId};
-use crate::settings::Settings;
+use crate::report::Vitals;
+use crate::settings::{ELECTION_TIMEOUT, Settings};
 use crate::storage::{Boot, Store, StoreError, WriteBatch};
 use crate::time::Time;
 
@@ -53,6 +56,9 @@ pub struct Core<R> {
     faults: Faults,
     last_turn: Time,
     next_tick: Time,
+    /// How much of the next Raft tick has passed.
+    raft_tick_passed: Duration,
+    election_timeout: ElectionTimeout,
     /// What each turn borrows for the replicas of both parts.
     clocks: Clocks,
     flow: Flow,
@@ -64,7 +70,9 @@ pub struct Core<R> {
 impl<R> Core<R> {
     /// A core from what is on disk. The effects tell the shell of the replicas and the view found.
     pub fn boot(config: CoreConfig, mut boot: Boot, effects: &mut Vec<Effect<R>>) -> Self {
-        let CoreConfig { node, provenance, settings, faults, now, unix_ms, clock, logger } = config;
+        let CoreConfig { node, provenance, mut settings, faults, now, unix_ms, clock, logger } =
+            config;
+        settings.election_timeout = boot.election_timeout.unwrap_or(ELECTION_TIMEOUT);
         clock.set(unix_ms, now);
         #[cfg(feature = "faults")]
         std::hint::black_box(crate::faults::MARK);
@@ -78,6 +86,8 @@ impl<R> Core<R> {
         Self {
             parts: Parts { control, shard, disk: DiskWatch::new() },
             next_tick: now + settings.tick,
+            raft_tick_passed: Duration::ZERO,
+            election_timeout: ElectionTimeout::new(settings.election_timeout),
             settings,
             faults,
             last_turn: now,
@@ -130,6 +140,20 @@ impl<R> Core<R> {
         self.replicas().flat_map(of).collect()
     }
 
+    /// What this node has measured of its disk, its links and its clock.
+    #[must_use]
+    pub fn vitals(&self, now: Time) -> Vitals {
+        let host = &self.parts.control.host;
+        let down = self.view().map(|view| view.down_or_lost()).unwrap_or_default();
+        Vitals {
+            sync: self.parts.disk.typical(now),
+            slowest_link: self.clocks.slowest_link(now),
+            clock_step: self.clocks.last_step(now),
+            heard: down.into_iter().filter(|node| host.peers.is_fit(*node, now)).collect(),
+            catching_up: self.replicas().map(|it| u32::from(it.is_catching_up())).sum(),
+        }
+    }
+
     /// The view in force.
     #[must_use]
     pub fn view(&self) -> Option<&Arc<ClusterState>> {
@@ -159,11 +183,11 @@ impl<R> Core<R> {
         store: &mut S,
         effects: &mut Vec<Effect<R>>,
     ) -> Result<(), StoreError> {
-        self.last_turn = now;
+        let elapsed = now.since(std::mem::replace(&mut self.last_turn, now));
         if self.parts.control.is_fenced() {
             events.clear();
         } else {
-            self.work(now, events, store, effects)?;
+            self.work((now, elapsed), events, store, effects)?;
         }
         if self.parts.control.is_fenced() {
             self.parts.hosts_mut().into_iter().for_each(Host::fall_silent);
@@ -174,7 +198,7 @@ impl<R> Core<R> {
 
     fn work<S: Store>(
         &mut self,
-        now: Time,
+        (now, elapsed): (Time, Duration),
         events: &mut Vec<Event<R>>,
         store: &mut S,
         effects: &mut Vec<Effect<R>>,
@@ -203,7 +227,7 @@ impl<R> Core<R> {
             warm_entries: &mut self.warm_entries,
             view_changes: &mut self.view_changes,
             after_sync: Vec::new(),
-            muted: parts.disk.waiting(now) >= settings.disk_stall * 2,
+            muted: parts.disk.waiting(now) >= settings.scaled(settings.disk_stall) * 2,
             is_disk_stalled: false,
         };
 
@@ -218,7 +242,16 @@ impl<R> Core<R> {
             if now >= self.next_tick {
                 let missed = now.since(self.next_tick).as_nanos() / settings.tick.as_nanos();
                 self.next_tick = now + settings.tick;
-                parts.tick(if self.faults.tick_bursts() { 1 + missed } else { 1 }, &mut turn);
+                self.raft_tick_passed += settings.tick;
+                let rest = self.raft_tick_passed.checked_sub(settings.raft_tick());
+                self.raft_tick_passed =
+                    rest.map_or(self.raft_tick_passed, |it| it.min(settings.tick));
+                let burst = if self.faults.tick_bursts() { missed } else { 0 };
+                parts.tick(u128::from(rest.is_some()) + burst, &mut turn);
+                let host = &parts.control.host;
+                if host.peers.stalled(now).any(|node| node != host.node) {
+                    self.election_timeout.note_stalls(parts.disk.typical(now), &turn);
+                }
             } else {
                 parts
                     .hosts_mut()
@@ -236,7 +269,11 @@ impl<R> Core<R> {
 
         // 3. Write the batch; ask for the sync that makes it durable if something rests on it.
         parts.hosts_mut().into_iter().for_each(|host| host.end_turn(&mut turn));
+        let view = parts.control.host.view.as_ref();
+        let wanted = view.map_or(ELECTION_TIMEOUT, |view| view.settings.election_timeout());
+        let timeout = self.election_timeout.follow(wanted, elapsed, &parts.disk, &mut turn);
         let Turn { sync, sync_needed, after_sync, .. } = turn;
+        settings.election_timeout = timeout;
         write(batch, self.faults, store)?;
         let mut waiting = Vec::new();
         parts.hosts_mut().into_iter().for_each(|host| host.written(sync, &mut waiting));

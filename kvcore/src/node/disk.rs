@@ -7,10 +7,17 @@ use crate::event::Effect;
 use crate::ids::{GroupId, SyncId};
 use crate::time::Time;
 
+/// The typical sync is the median of so many,
+const SAMPLES: usize = 5;
+/// as far as they ended within this time.
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(300);
+
 /// Syncs that were asked for and are not complete.
 pub(super) struct DiskWatch<R> {
     last: SyncId,
     pending: VecDeque<Pending<R>>,
+    /// When the last syncs ended and how long they took, newest first.
+    recent: VecDeque<(Time, Duration)>,
 }
 
 struct Pending<R> {
@@ -30,7 +37,7 @@ pub(super) struct Completed<R> {
 
 impl<R> DiskWatch<R> {
     pub fn new() -> Self {
-        Self { last: SyncId(0), pending: VecDeque::new() }
+        Self { last: SyncId(0), pending: VecDeque::new(), recent: VecDeque::new() }
     }
 
     /// The sync that the turn being made would ask for.
@@ -50,7 +57,13 @@ impl<R> DiskWatch<R> {
     }
 
     /// Notes a completed sync and returns what waited for it.
-    pub fn completed(&mut self, sync: SyncId) -> Completed<R> {
+    pub fn completed(&mut self, sync: SyncId, now: Time) -> Completed<R> {
+        if let Some(oldest) = self.pending.front() {
+            // It began when the one before had ended.
+            let began = self.recent.front().map_or(oldest.since, |(end, _)| oldest.since.max(*end));
+            self.recent.truncate(SAMPLES - 1);
+            self.recent.push_front((now, now.since(began)));
+        }
         let mut completed = Completed { groups: Vec::new(), effects: Vec::new() };
         while self.pending.front().is_some_and(|pending| pending.sync <= sync) {
             let pending = self.pending.pop_front().expect("it has a front");
@@ -58,6 +71,19 @@ impl<R> DiskWatch<R> {
             completed.effects.extend(pending.effects);
         }
         completed
+    }
+
+    /// Whether a sync that was asked for is complete.
+    pub fn is_complete(&self, sync: SyncId) -> bool {
+        self.pending.front().is_none_or(|pending| pending.sync > sync)
+    }
+
+    /// How long syncs have taken lately; zero if there were none.
+    pub fn typical(&self, now: Time) -> Duration {
+        let recent = self.recent.iter().filter(|(end, _)| now.since(*end) < SAMPLE_AGE_MAX);
+        let mut times: Vec<Duration> = recent.map(|(_, took)| *took).collect();
+        times.sort_unstable();
+        times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }
 
     /// For how long the oldest sync has been under way.

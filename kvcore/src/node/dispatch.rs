@@ -48,9 +48,10 @@ impl<R> Parts<R> {
         }
     }
 
-    /// Advances the replicas by so many ticks, and does the periodic work.
+    /// Advances the replicas by so many Raft ticks, and does the periodic work.
     pub fn tick(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
-        turn.is_disk_stalled = self.disk.waiting(turn.now) >= turn.settings.disk_stall;
+        turn.is_disk_stalled =
+            self.disk.waiting(turn.now) >= turn.settings.scaled(turn.settings.disk_stall);
         self.control.host.tick_replicas(ticks, turn);
         let backlog = self.shard.tick_replicas(ticks, turn);
         self.control.handle(backlog, turn);
@@ -209,7 +210,7 @@ impl<R> Parts<R> {
                 Some(replica) if group != GroupId::CLUSTER => replica.replace_data(turn),
                 Some(_) | None => {}
             },
-            Event::WallClock { unix_ms } => turn.clocks.read(unix_ms, turn.now),
+            Event::WallClock { unix_ms } => self.control.read_clock(unix_ms, turn),
             Event::DiskRoom(room) => {
                 self.control.announce(Change::DiskRoom(room), turn);
                 turn.rooms = self.control.host.peers.rooms.clone();
@@ -332,7 +333,7 @@ impl<R> Parts<R> {
     }
 
     fn synced(&mut self, sync: SyncId, turn: &mut Turn<'_, R>) {
-        let completed = self.disk.completed(sync);
+        let completed = self.disk.completed(sync, turn.now);
         turn.effects.extend(completed.effects);
         for group in completed.groups {
             if let Some(replica) = self.touch(group) {

@@ -9,6 +9,7 @@ mod control;
 mod core;
 mod disk;
 mod dispatch;
+mod election_timeout;
 mod host;
 mod link;
 mod shard;

@@ -384,8 +384,8 @@ fn one_wrong_clock_does_not_change_what_time_it_is_for_group_0() {
     for wrong in 0..3 {
         let (mut trio, _) = with_leader(0);
         for number in 0..3 {
-            let unix_ms = if number == wrong { NOON + HOUR } else { NOON };
-            trio.tell(number, Event::WallClock { unix_ms });
+            trio.boot_ms = if number == wrong { NOON + HOUR } else { NOON };
+            trio.restart(number);
         }
         (0..300).for_each(|_| trio.step());
         for number in 0..3 {

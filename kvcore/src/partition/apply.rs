@@ -4,6 +4,7 @@ use bytes::Bytes;
 use placement::key_tag;
 use serde::{Deserialize, Serialize};
 
+use super::clock::{ClockOffset, JITTER_MS, Stamp};
 use super::command::{Command, Condition, Limits, Restored};
 use super::events::{self, Change, Events};
 use super::once;
@@ -33,10 +34,32 @@ pub struct PartitionState {
     /// Until when clients cannot write, in unix milliseconds of the partition's clock; 0 if they can.
     #[serde(with = "Since::<5>")]
     pub read_only_until_ms: u64,
+    /// How far the partition's time is ahead of the wall clock.
+    #[serde(with = "Since::<9>")]
+    pub offset: ClockOffset,
 }
 
 impl PartitionState {
-    /// Takes the time that an entry carries: it never goes back, whoever leads.
+    /// Takes the time that an entry carries. A stamp that is behind the log says nothing of the offset.
+    pub fn take_stamp(&mut self, Stamp { clock_ms, ahead_ms }: Stamp) {
+        if clock_ms > 0 && clock_ms.saturating_add(JITTER_MS) >= self.clock_ms {
+            let since_ms = match ahead_ms {
+                0 => 0,
+                _ if ahead_ms > self.offset.ahead_ms => clock_ms.saturating_sub(ahead_ms),
+                _ => self.offset.since_ms,
+            };
+            self.offset = ClockOffset { ahead_ms, since_ms };
+        }
+        self.advance_clock(clock_ms);
+    }
+
+    /// The partition's time as wall time, in unix milliseconds.
+    #[must_use]
+    pub fn wall_ms(&self) -> u64 {
+        self.offset.to_wall(self.clock_ms)
+    }
+
+    /// Advances the partition's time: it never goes back, whoever leads.
     pub fn advance_clock(&mut self, clock_ms: u64) {
         self.clock_ms = self.clock_ms.max(clock_ms);
     }
@@ -47,10 +70,10 @@ impl PartitionState {
         self.expiring > 0 || self.remembered > 0
     }
 
-    /// Until when clients cannot write, in unix milliseconds; none if they can at this time.
+    /// Until which wall time clients cannot write; none if they can at this time of the partition.
     #[must_use]
     pub fn read_only_until(&self, clock_ms: u64) -> Option<u64> {
-        Some(self.read_only_until_ms).filter(|until_ms| *until_ms > clock_ms)
+        (self.read_only_until_ms > clock_ms).then(|| self.offset.to_wall(self.read_only_until_ms))
     }
 
     /// Whether its counters are far from their end. Copies come from other nodes.
@@ -273,6 +296,7 @@ fn restore<R: Records>(
         events::leap(state, records, above);
     }
     for Restored { key, value, content_type, expires_at_ms } in restored {
+        let expires_at_ms = expires_at_ms.map(|at_ms| state.offset.to_partition(at_ms));
         if expires_at_ms.is_some_and(|at_ms| at_ms <= state.clock_ms) {
             continue;
         }
@@ -362,7 +386,7 @@ fn perform<R: Records>(
         }
         Action::Read => {
             let record = live_record(state, records, &key)?;
-            Ok(WriteResult::Read(record.map(|record| record.encode())))
+            Ok(WriteResult::Read(record.map(|record| state.offset.show(record).encode())))
         }
     }
 }
@@ -529,7 +553,7 @@ fn ends_at(state: &PartitionState, lifetime: Lifetime) -> Option<u64> {
     match lifetime {
         Lifetime::Unlimited | Lifetime::Kept => None,
         Lifetime::Millis(millis) => Some(state.clock_ms.saturating_add(millis)),
-        Lifetime::Until(at_ms) => Some(at_ms),
+        Lifetime::Until(at_ms) => Some(state.offset.to_partition(at_ms)),
     }
 }
 

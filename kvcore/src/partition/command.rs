@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::clock::Stamp;
 use super::write::{Action, Write, short_content_type};
 use crate::codec::{self, DecodeError, Since};
 use crate::ids::{LogIndex, Version};
@@ -372,12 +373,21 @@ pub struct EntryPayload {
     /// What time it was for the group's leader, in unix milliseconds.
     #[serde(with = "Since::<2>")]
     pub clock_ms: u64,
+    /// How far that time was ahead of the wall clock, in milliseconds.
+    #[serde(with = "Since::<9>")]
+    pub ahead_ms: u64,
 }
 
 /// Bytes of a payload beside its commands.
 const ENVELOPE_BYTES: usize = 32;
 
 impl EntryPayload {
+    /// The time that it carries.
+    #[must_use]
+    pub fn stamp(&self) -> Stamp {
+        Stamp { clock_ms: self.clock_ms, ahead_ms: self.ahead_ms }
+    }
+
     /// The payload's bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {

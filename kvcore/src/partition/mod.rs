@@ -1,6 +1,7 @@
 //! A partition's state machine: commands, records, how a command is applied, and the digest.
 
 mod apply;
+mod clock;
 mod command;
 mod digest;
 mod events;
@@ -13,6 +14,7 @@ pub mod system;
 mod write;
 
 pub use apply::{PartitionState, Records, WriteOutcome, apply};
+pub use clock::{ClockOffset, JITTER_MS, Stamp};
 pub use command::{Command, Condition, EntryPayload, Limits, Restored, Room};
 pub use digest::{
     Digest, DigestBuilder, PartitionDigest, PartitionDigestBuilder, RangeSums, SUB_RANGES, SubRange,

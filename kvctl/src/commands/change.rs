@@ -1,4 +1,4 @@
-//! What `join`, `drain`, `remove`, `replace` and `reweight` have in common: the change is staged, and
+//! What `join`, `drain`, `remove`, `replace`, `reweight` and `rezone` have in common: the change is staged, and
 //! with `--now` the plan is shown, applied after one question, and followed.
 //!
 //! `--now` concerns its own changes alone: it starts only while nothing else is staged, and leaves nothing
@@ -120,9 +120,8 @@ async fn apply_now(
     when: When,
 ) -> Result<(), Failure> {
     let mut interrupts = Interrupts::listen()?;
-    // The cluster adds these to a join by itself.
-    let requested =
-        draft.changes.iter().filter(|change| !change.starts_with("remove the evicted "));
+    // The cluster adds these by itself.
+    let requested = draft.changes.iter().filter(|change| !change.contains(" the evicted "));
     if requested.count() > count {
         // Somebody else staged changes at the same moment: theirs are not discarded.
         return Err(others_staged(&draft.changes));

@@ -1,5 +1,7 @@
 //! `kvctl check`: one line per check, and an exit code: 1 only for what somebody should act on.
 
+mod timing;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +19,8 @@ use crate::commands::plan::bytes;
 use crate::commands::status::{catching_up, zones_achieved};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
-use crate::output::{self, Format, count, span};
+use crate::output::{self, Format, count};
 
-/// Wall clocks may differ by this much; the survey itself takes some of it.
-const CLOCKS_APART_MS: u64 = 2000;
 /// A disk with less than this part of it free deserves a look.
 const DISK_FREE_PERCENT_MIN: u64 = 10;
 /// Partitions that are named one by one.
@@ -68,7 +68,8 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
         plans(&status, &told),
         digests(&told),
         disks(&status),
-        clocks(&status),
+        timing::timeouts(&status),
+        timing::clocks(&status),
         alarms(&status),
     ];
     let failed = lines.iter().filter(|line| line.verdict == Verdict::Fail).count();
@@ -443,23 +444,6 @@ fn disks(status: &ClusterStatus) -> Line {
         None => "unknown".to_owned(),
     };
     Line::new("disks", &complaints, fine)
-}
-
-fn clocks(status: &ClusterStatus) -> Line {
-    let mut times: Vec<u64> = answers(status).map(|(_, info)| info.unix_ms).collect();
-    times.sort_unstable();
-    // Most clocks are right: the one in the middle tells which are wrong.
-    let median = times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0);
-    let complaints = answers(status).filter_map(|(node, info)| {
-        let apart = span(info.unix_ms.abs_diff(median));
-        let way = if info.unix_ms > median { "ahead" } else { "behind" };
-        let is_wrong = info.unix_ms.abs_diff(median) > CLOCKS_APART_MS;
-        is_wrong.then(|| (Verdict::Fail, format!("the clock of {} is {apart} {way}", node.name)))
-    });
-    let complaints: Vec<_> = complaints.collect();
-    let apart = times.last().unwrap_or(&0) - times.first().unwrap_or(&0);
-    let fine = format!("within {apart} ms{}", on_those_that_answer(status));
-    Line::new("clocks", &complaints, fine)
 }
 
 /// How many nodes a statement is about, if it is not about all.

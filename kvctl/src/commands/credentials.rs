@@ -22,7 +22,8 @@ enum Command {
     Init {
         #[command(flatten)]
         place: Place,
-        /// A node, as NAME=HOST[:PORT][,HOST...]; repeat for each node.
+        /// A node, as NAME=HOST[:PORT][,HOST...]: its name, its host, its client port if not 7400, and
+        /// any other names of the host. Repeat for each node.
         #[arg(long = "node", required = true, value_name = "NAME=HOST")]
         nodes: Vec<NodeSpec>,
     },
@@ -76,8 +77,8 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
             let made = Credentials::create(&dir, &nodes)?;
             let dir = dir.display();
             note(&format!(
-                "Copy {dir}/NAME to node NAME, and pass the copy's path to `kvnode --name NAME \
-                 --credentials`. Then run: kvctl --credentials {dir} init\n{dir}/ca.key and \
+                "{dir} has a directory for each node. Copy it to that node's server, and start the node with \
+                 `--credentials PATH_OF_COPY`. Then run: kvctl --credentials {dir} init\n{dir}/ca.key and \
                  {dir}/admin.token grant full access: do not copy them to the nodes.\nThe cluster's endpoints are:"
             ));
             print_endpoints(&made)

@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use kvapi::{Client, ClientError, InitRequest, RedundancyStatus};
 use placement::TokenPolicy;
 
+use crate::commands::migrate::throttle;
 use crate::credentials::Credentials;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
@@ -37,6 +38,10 @@ pub struct Args {
     /// Placement policy: balanced or random.
     #[arg(long, default_value = "balanced", value_parser = parse_policy)]
     policy: TokenPolicy,
+    /// How long a replica waits for its leader before it starts an election, from 800ms to 20s. Raise
+    /// it for slow disks or distant zones [default: 800ms].
+    #[arg(long, value_parser = throttle::parse_span, value_name = "DURATION")]
+    election_timeout: Option<Duration>,
     /// Succeed without changes if the nodes already belong to a cluster.
     #[arg(long)]
     if_needed: bool,
@@ -67,6 +72,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         replication_factor: args.replication_factor,
         vnodes_per_node: args.vnodes_per_node,
         policy: args.policy,
+        election_timeout_ms: args.election_timeout.map(throttle::millis),
         ..InitRequest::new(founders)
     };
     let answer = match client.init(&request).await {
@@ -76,7 +82,9 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         }
         answer => answer?,
     };
-    if tokio::time::timeout(globals.timeout, until_it_serves(&client)).await.is_err() {
+    // A node that has just started waits before its first election.
+    let patience = globals.timeout + 2 * args.election_timeout.unwrap_or_default();
+    if tokio::time::timeout(patience, until_it_serves(&client)).await.is_err() {
         output::note(
             "The cluster was created, but some partitions have no leader yet. Check `kvctl \
              status`.",

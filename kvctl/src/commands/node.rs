@@ -170,6 +170,11 @@ fn obstacle(status: &ClusterStatus, node: &NodeStatus) -> Option<String> {
         (NodeCondition::Up, None) if leaderless > 0 => {
             format!("no leader in {}", output::count(leaderless, "partition"))
         }
+        (NodeCondition::Up, None)
+            if node.info.as_ref().is_some_and(|it| it.replicas_not_ready > 0) =>
+        {
+            format!("{name} is not ready yet")
+        }
         (NodeCondition::Up, None) => return None,
     })
 }

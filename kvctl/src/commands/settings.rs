@@ -23,6 +23,10 @@ pub struct Args {
     /// Interval between automatic scrubs, such as 168h; 0 disables them.
     #[arg(long, value_parser = throttle::parse_span, value_name = "DURATION")]
     scrub_every: Option<Duration>,
+    /// How long a replica waits for its leader before it starts an election, from 800ms to 20s. Raise
+    /// it for slow disks or distant zones.
+    #[arg(long, value_parser = throttle::parse_span, value_name = "DURATION")]
+    election_timeout: Option<Duration>,
 }
 
 /// Runs the command.
@@ -31,6 +35,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         repair_after_ms: args.repair_after.map(throttle::millis),
         membership_voters: args.membership_voters,
         scrub_every_ms: args.scrub_every.map(throttle::millis),
+        election_timeout_ms: args.election_timeout.map(throttle::millis),
         ..args.copies.request()
     };
     throttle::change(globals, &args.copies, &change, throttle::Shown::All).await

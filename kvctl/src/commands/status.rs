@@ -4,7 +4,7 @@ mod watch;
 
 use comfy_table::Cell;
 use kvapi::admin::RedundancyStatus;
-use kvapi::plans::PlanPhase;
+use kvapi::plans::{MoveStage, PlanPhase};
 use kvapi::{Alarm, Client, ClusterStatus, NodeCondition, NodeInfo, NodeStage, NodeStatus};
 use serde::Serialize;
 
@@ -188,7 +188,13 @@ fn plan_lines(status: &ClusterStatus) -> String {
     let paused = if plan.paused { ", paused" } else { "" };
     let stages: Vec<String> =
         plan.stages.iter().map(|(stage, count)| format!("{count} {stage}")).collect();
-    let (id, phase, stages) = (plan.id, plan.phase, stages.join(", "));
+    let is_switching =
+        |stage: &MoveStage| matches!(stage, MoveStage::Swapping | MoveStage::Blocked);
+    let phase = match plan.phase {
+        PlanPhase::Published if !plan.stages.keys().any(is_switching) => "in effect".to_owned(),
+        phase => phase.to_string(),
+    };
+    let (id, stages) = (plan.id, stages.join(", "));
     text.push_str(&entry("plan", &format!("{id} ({what}), {phase}{paused}; moves: {stages}")));
     if plan.phase == PlanPhase::Moving {
         let left = plan.eta_ms.map(|left| format!(", {} left", output::span(left)));

@@ -51,6 +51,7 @@ fn named_status() -> Value {
             view_age_ms: 0,
             partitions: 2048,
             leaders: 683,
+            replicas_not_ready: 0,
             replicas: None,
             log_bytes: 0,
             data_bytes: 0,

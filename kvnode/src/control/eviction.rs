@@ -98,10 +98,12 @@ impl Evictor {
         let names = all_of(nodes.iter().map(|node| name_of(view, *node)));
         let reason = with_names(&reason, view);
         let (lost, help) = match nodes.iter().any(|node| view.state.is_barred(*node)) {
-            true => (format!("{names} will not come back"), "Add a node with `kvctl join`"),
+            true => {
+                (format!("{names} will not come back"), "Add a node with `kvctl join`".to_owned())
+            }
             false => (
                 format!("{names} has been down for too long"),
-                "Restart it, or add another node with `kvctl join`",
+                format!("Restart {names}, or add another node with `kvctl join`"),
             ),
         };
         let detail = format!(

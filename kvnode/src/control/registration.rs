@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use kvcore::Level;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal};
 use placement::Epoch;
 use tokio::sync::watch;
@@ -62,16 +63,25 @@ fn told_to(local: &LocalNode, refusal: &ClusterRefusal) -> String {
     let known = local.view().load();
     let known = known.as_ref().and_then(|view| view.node(local.id()));
     match (refusal, known.map(|known| &known.registration)) {
-        (ClusterRefusal::ZoneInUse { zone, .. }, _) => format!(
-            "this node holds replicas in zone {zone}: start it with `--zone {zone}`, or drain it \
-             before you move it to another zone"
-        ),
+        (ClusterRefusal::ZoneInUse { zone, .. }, _) => {
+            let here = &local.registration().zone;
+            let can_move =
+                local.view().with(|it| it.is_some_and(|it| it.state.level >= Level::NINTH));
+            let how = match can_move {
+                true => format!("run `kvctl rezone {name} {here} --now`"),
+                false => "finish the upgrade first".to_owned(),
+            };
+            format!(
+                "this node is in zone {zone} in the ring, but was started in zone {here}. If it has \
+                 moved, {how}; otherwise restart it with `--zone {zone}`"
+            )
+        }
         (ClusterRefusal::NameTaken { .. }, Some(known)) => format!(
             "another node is named {name}: start this node with its previous name, `--name {}`",
             known.name
         ),
         (ClusterRefusal::NameTaken { .. }, None) => format!(
-            "the previous {name} is not marked down yet, which happens a few seconds after its process stops. Then run \
+            "waiting for the previous {name} to be marked down, which takes a few seconds. After that, run \
              `kvctl replace {name} --now`. If this node is not a replacement, give it another name"
         ),
         (ClusterRefusal::NameLeaving { .. }, _) => format!(

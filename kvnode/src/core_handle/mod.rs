@@ -14,6 +14,7 @@ use kvcore::cluster::ClusterCommand;
 use kvcore::group::{CopyState, GroupSummary};
 use kvcore::message::PeerMessage;
 use kvcore::partition::Command;
+use kvcore::report::Vitals;
 use kvcore::{Event, GroupId, Incarnation, Refusal, ReplicaId, Reply};
 use metrics::{Counter, counter};
 use placement::{Epoch, NodeId, PartitionId};
@@ -44,6 +45,8 @@ pub enum Input {
     Summaries(oneshot::Sender<Vec<GroupSummary>>),
     /// Somebody wants to know how the copies are to replicas of groups that are led here.
     Copies(oneshot::Sender<Vec<(GroupId, ReplicaId, CopyState)>>),
+    /// Somebody wants to know what the core has measured.
+    Vitals(oneshot::Sender<Vitals>),
     /// The thread is to end.
     Stop,
 }
@@ -143,19 +146,23 @@ impl CoreHandle {
 
     /// The replicas at a glance; empty if the core has stopped.
     pub async fn summaries(&self) -> Vec<GroupSummary> {
-        let (sender, receiver) = oneshot::channel();
-        if self.inputs.try_send(Input::Summaries(sender)).is_err() {
-            return Vec::new();
-        }
-        receiver.await.unwrap_or_default()
+        self.ask(Input::Summaries).await
     }
 
     /// The copies to replicas of groups that are led here; empty if the core has stopped.
     pub async fn copies(&self) -> Vec<(GroupId, ReplicaId, CopyState)> {
+        self.ask(Input::Copies).await
+    }
+
+    /// What the core has measured; nothing if it has stopped.
+    pub async fn vitals(&self) -> Vitals {
+        self.ask(Input::Vitals).await
+    }
+
+    async fn ask<T: Default>(&self, input: fn(oneshot::Sender<T>) -> Input) -> T {
         let (sender, receiver) = oneshot::channel();
-        if self.inputs.try_send(Input::Copies(sender)).is_err() {
-            return Vec::new();
-        }
+        // With a full queue, the sender is dropped.
+        drop(self.inputs.try_send(input(sender)));
         receiver.await.unwrap_or_default()
     }
 

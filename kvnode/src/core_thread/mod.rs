@@ -9,6 +9,7 @@ mod prefetch;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
 use kvcore::cluster::ClusterState;
@@ -36,6 +37,8 @@ use prefetch::Prefetcher;
 
 /// Inputs handled in one turn: enough to share a sync widely, few enough that no turn is long.
 const INPUTS_PER_TURN_MAX: usize = 4096;
+/// The wall clock is read at most this often. Until a step back is noticed, new absolute expiry times are wrong.
+const READ_CLOCK_EVERY: Duration = Duration::from_millis(50);
 
 /// What the core's thread is started with.
 pub(crate) struct CoreThread {
@@ -148,9 +151,14 @@ impl Runner {
         }
         let turn_seconds: Histogram = histogram!("ringkv_core_turn_seconds");
         let turn_events: Histogram = histogram!("ringkv_core_events_per_turn");
+        let mut next_clock_reading = clock::now();
         while self.gather(&core, &mut events) {
             let began = clock::now();
             turn_events.record(events.len() as f64);
+            if began >= next_clock_reading {
+                next_clock_reading = began + READ_CLOCK_EVERY;
+                events.push(Event::WallClock { unix_ms: clock::wall_ms() });
+            }
             if let Err(error) = core.turn(began, &mut events, &mut self.store, &mut effects) {
                 self.store.fail(&error);
             }
@@ -204,6 +212,7 @@ fn take(input: Input, core: &Core<ReplyTo>, events: &mut Vec<Event<ReplyTo>>) ->
         // Whoever asked and left does not mind.
         Input::Summaries(reply) => drop(reply.send(core.summaries())),
         Input::Copies(reply) => drop(reply.send(core.copies())),
+        Input::Vitals(reply) => drop(reply.send(core.vitals(clock::now()))),
         Input::Stop => return false,
     }
     true

@@ -12,7 +12,6 @@ use crate::core_handle::CoreHandle;
 use crate::observability::log_once::LogOnce;
 use crate::rate_limits::Limiter;
 use crate::router::Router;
-use crate::runtime::clock;
 use crate::snapshot::SnapshotSource;
 use crate::status::node_report::{Reporter, ReporterParts};
 
@@ -87,7 +86,6 @@ pub(super) async fn keep_house(router: Arc<Router>, reporter: Reporter, snapshot
         let now = core.summaries().await;
         reporter.note(now);
         snapshots.tidy();
-        core.hint(Event::WallClock { unix_ms: clock::wall_ms() });
         core.hint(Event::Misrouted { per_mille: router.take_misrouted_per_mille() });
         tokio::time::sleep(HOUSEKEEPING).await;
     }

@@ -233,7 +233,8 @@ impl Node {
         let copies = CopyControl::new(core.clone());
         let copy_threads = snapshot::threads().map_err(StartError::Thread)?;
 
-        let (lease, disk_stall) = (config.settings.lease(), config.settings.disk_stall);
+        let (lease, disk_stall) =
+            (config.settings.lease(Duration::ZERO), config.settings.disk_stall);
         let cluster_clock = Arc::<ClusterClock>::default();
         let limiter = Limiter::default();
         let store = LocalStore {

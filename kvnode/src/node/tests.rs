@@ -73,6 +73,7 @@ fn options() -> FoundingOptions {
         replication_factor: ReplicationFactor::new(3).unwrap(),
         vnodes_per_node: 16,
         policy: TokenPolicy::Balanced,
+        election_timeout_ms: None,
     }
 }
 

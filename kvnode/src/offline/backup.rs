@@ -91,7 +91,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
         if history.cluster.has_current_hash {
             writer.write_sorted().map_err(not_written)?;
         }
-        let (version, clock_ms) = (replay.state.version.get(), replay.state.clock_ms);
+        let (version, clock_ms) = (replay.state.version.get(), replay.state.wall_ms());
         manifest.version = manifest.version.max(version);
         let (index, node) = (replay.last.index.get(), replay.store.path.display().to_string());
         let partition = partition.get();

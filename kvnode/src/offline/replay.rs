@@ -138,10 +138,11 @@ impl<'a> Replay<'a> {
     /// A row as a backup holds it; `None` if it has expired.
     fn item(&self, key: &[u8], row: Bytes) -> Result<Option<Item>, String> {
         let record = Record::decode(row).map_err(|error| error.to_string())?;
+        let record = self.state.offset.show(record);
         let Record { value, content_type, expires_at_ms, .. } = &record;
         let content =
             Content { value, content_type: content_type.as_deref(), expires_at_ms: *expires_at_ms };
-        Ok(record.head().is_live(self.state.clock_ms).then(|| Item::new(key, Some(content))))
+        Ok(record.head().is_live(self.state.wall_ms()).then(|| Item::new(key, Some(content))))
     }
 
     fn apply(&mut self, entry: &Entry) -> Result<(), String> {
@@ -149,7 +150,7 @@ impl<'a> Replay<'a> {
             let payload =
                 EntryPayload::decode_shared(&entry.data).map_err(|error| error.to_string())?;
             let mut state = self.state;
-            state.advance_clock(payload.clock_ms);
+            state.take_stamp(payload.stamp());
             for command in payload.commands {
                 partition::apply(&mut state, self, command)?;
             }

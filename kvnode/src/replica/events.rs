@@ -17,6 +17,7 @@ use crate::core_handle::{ReplyTo, refusal_of};
 use crate::rpc::events::{EventCursor, EventsFound, Kept, PartitionNews};
 use crate::rpc::messages::PeerRefusal;
 use crate::runtime::clock;
+use crate::view::ViewHandle;
 
 /// For how long events are kept after somebody asked for that.
 const KEPT_FOR: Duration = Duration::from_secs(15 * 60);
@@ -82,7 +83,7 @@ impl LocalStore {
             let mut found = EventsFound::default();
             let mut looks = Vec::new();
             for (place, cursor) in cursors.iter().enumerate() {
-                match self.replica(cursor.partition).filter(keeps_up) {
+                match self.replica(cursor.partition).filter(|it| keeps_up(it, &self.view)) {
                     None => found.elsewhere.push(cursor.partition),
                     Some(replica) => {
                         let (applied, generation) =
@@ -157,8 +158,8 @@ impl LocalStore {
 }
 
 /// Whether a replica hears of what happens.
-fn keeps_up(replica: &LocalReplica) -> bool {
-    replica.gate.keeps_up(clock::now(), SILENCE_MAX)
+fn keeps_up(replica: &LocalReplica, view: &ViewHandle) -> bool {
+    replica.gate.keeps_up(clock::now(), view.scaled(SILENCE_MAX))
 }
 
 enum Told {

@@ -63,7 +63,6 @@ impl LocalStore {
             return None;
         }
         self.counters.follower.increment(1);
-        self.note_read(&replica, key, record.as_ref());
-        Some(record)
+        Some(self.hand_out(&replica, key, record))
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX};
 use kvcore::Generation;
-use kvcore::partition::{Record, RecordHead};
+use kvcore::partition::{ClockOffset, Record, RecordHead};
 use kvcore::read_gate::ReadTicket;
 use placement::PartitionId;
 use storage::{PageRequest, ReadPoint, StorageError};
@@ -70,6 +70,7 @@ struct Part {
     clock_ms: u64,
     /// What time it is by its log.
     logged_ms: u64,
+    offset: ClockOffset,
 }
 
 /// What was found at one point of the store.
@@ -86,7 +87,7 @@ impl Led {
         // The time before the data: what is read later may have been extended since.
         let logged_ms = gate.applied_clock_ms();
         let (partition, generation, clock_ms) = (self.partition, gate.generation(), self.clock_ms);
-        Part { partition, generation, clock_ms, logged_ms }
+        Part { partition, generation, clock_ms, logged_ms, offset: gate.offset() }
     }
 }
 
@@ -244,7 +245,7 @@ fn read(
                 };
                 let record = record.expect("it is there at this point of the store");
                 bytes += key.len() + record.len();
-                listed.records.push((key, record));
+                listed.records.push((key, part.offset.show_encoded(record)));
             }
             Next::Missing(place, after) => fill(&mut merge, place, after)?,
             Next::End => break,

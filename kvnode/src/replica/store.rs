@@ -53,7 +53,7 @@ pub(crate) struct LocalStore {
     pub clock: Arc<ClusterClock>,
     /// The longest value taken, in bytes.
     pub value_bytes_max: usize,
-    /// A lease that ends within this time is renewed while it still holds.
+    /// A lease that ends within this time is renewed while it still holds. Scaled.
     pub renew_within: Duration,
     pub counters: ServedCounters,
     pub hot_keys: HotKeys,
@@ -246,9 +246,8 @@ impl LocalStore {
                 (record, Some(as_of.age_ms().ok_or_else(no_replica)?))
             }
         };
-        if let Some(replica) = self.replica(partition) {
-            self.note_read(&replica, key, record.as_ref());
-        }
+        let no_replica = || PeerRefusal::NoReplica { epoch: self.view.epoch() };
+        let record = self.hand_out(&self.replica(partition).ok_or_else(no_replica)?, key, record);
         Ok(Stored { record, staleness_ms })
     }
 
@@ -291,8 +290,7 @@ impl LocalStore {
                         Some(age_ms)
                     }
                 };
-                self.note_read(&replica, key, record.as_ref());
-                Some(Ok(Stored { record, staleness_ms }))
+                Some(Ok(Stored { record: self.hand_out(&replica, key, record), staleness_ms }))
             }
             Ok(Quick::Disk | Quick::NoLease) => None,
             Err(error) => Some(Err(self.failed(partition, &error))),
@@ -311,9 +309,16 @@ impl LocalStore {
         self.replica(partition).ok_or_else(|| PeerRefusal::NoReplica { epoch: self.view.epoch() })
     }
 
-    pub(crate) fn note_read(&self, replica: &LocalReplica, key: &[u8], record: Option<&Bytes>) {
+    /// Counts a read, and returns its record with the expiry in wall time.
+    pub(crate) fn hand_out(
+        &self,
+        replica: &LocalReplica,
+        key: &[u8],
+        record: Option<Bytes>,
+    ) -> Option<Bytes> {
         replica.note_read();
-        self.hot_keys.note_read(key, record.map_or(0, Bytes::len));
+        self.hot_keys.note_read(key, record.as_ref().map_or(0, Bytes::len));
+        record.map(|record| replica.gate.offset().show_encoded(record))
     }
 
     /// Whether a value that was read has expired by the leader's clock.
@@ -424,7 +429,7 @@ impl LocalStore {
 
     /// Begins a read if the lease holds, and has the lease renewed if it ends soon.
     pub(crate) fn arrive(&self, gate: &ReadGate, partition: PartitionId) -> Option<ReadTicket> {
-        let ticket = gate.arrive(clock::now(), self.renew_within)?;
+        let ticket = gate.arrive(clock::now(), self.view.scaled(self.renew_within))?;
         if ticket.renew {
             self.core.hint(Event::RenewLease { partition });
         }

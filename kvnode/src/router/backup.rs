@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use backup::ContentDigest;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{self, TryStreamExt};
-use kvcore::partition::{Command, PartitionState, Record, Restored};
+use kvcore::partition::{ClockOffset, Command, PartitionState, Record, Restored};
 use kvcore::{Generation, GroupId, LogIndex, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout, timeout_at};
 
 use super::contents::{Contents, ContentsWanted};
 use super::request::Write;
-use super::route::no_leader;
+use super::route::{ATTEMPT, no_leader};
 use super::{RequestOptions, Router};
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
@@ -92,13 +92,15 @@ impl Router {
         })?;
         // It may have left since.
         let (point, (record, progress)) = opened.ok_or_else(|| self.not_here(partition))?;
-        let PartitionState { version, clock_ms, .. } = progress.state;
+        let PartitionState { version, offset, .. } = progress.state;
+        let clock_ms = progress.state.wall_ms();
         let (pieces, receiver) = mpsc::channel(PIECES_MAX);
         let reader = Reader {
             store: self.store.clone(),
             point,
             generation: record.generation,
             clock_ms,
+            offset,
             wanted,
             pieces,
             _place: place,
@@ -118,7 +120,10 @@ impl Router {
     ) -> Result<LogIndex, RequestError> {
         loop {
             let index = match self.store.followed(partition) {
-                Some(leader) => self.read_index(leader, partition, deadline).await,
+                Some(leader) => {
+                    let give_up = Instant::now() + self.node.view().scaled(ATTEMPT);
+                    self.read_index(leader, partition, deadline.min(give_up)).await
+                }
                 None if self.store.replica(partition).is_none() => {
                     return Err(self.not_here(partition));
                 }
@@ -196,8 +201,9 @@ struct Reader {
     store: LocalStore,
     point: ReadPoint,
     generation: Generation,
-    /// What time it was for the partition.
+    /// What time it was for the partition, as wall time.
     clock_ms: u64,
+    offset: ClockOffset,
     wanted: ContentsWanted,
     pieces: mpsc::Sender<Bytes>,
     _place: OwnedSemaphorePermit,
@@ -247,6 +253,7 @@ impl Reader {
             if self.pieces.is_closed() {
                 return ControlFlow::Break(());
             }
+            let record = self.offset.show(record);
             read += key.len() + record.value.len();
             if record.head().is_live(alive_at_ms) {
                 let begins = piece.len();

@@ -76,7 +76,8 @@ impl Router {
         let index = match self.store.faults.follower_unasked() {
             true => LogIndex(0),
             false => {
-                let index = self.read_index(leader, partition, options.deadline);
+                let give_up = Instant::now() + self.node.view().scaled(INDEX_TIMEOUT);
+                let index = self.read_index(leader, partition, options.deadline.min(give_up));
                 self.indexes.ask(&(partition, leader), index).await?
             }
         };
@@ -99,8 +100,7 @@ impl Router {
         partition: PartitionId,
         deadline: Instant,
     ) -> Option<LogIndex> {
-        let give_up = deadline.min(Instant::now() + INDEX_TIMEOUT);
-        match self.peers.call(leader, PeerRequest::ReadIndex { partition }, give_up).await {
+        match self.peers.call(leader, PeerRequest::ReadIndex { partition }, deadline).await {
             Ok(PeerAnswer::ReadIndex(index)) => Some(index),
             Ok(_) | Err(_) => None,
         }

@@ -22,7 +22,7 @@ pub(super) const PAUSE_FIRST: Duration = Duration::from_millis(5);
 pub(super) const PAUSE_LONGEST: Duration = Duration::from_millis(80);
 
 /// What can be repeated and has no answer after this long is asked of another node: the one asked may hang, or
-/// lead a group without a quorum. Twice an election's time, so that a new leader is there by then.
+/// lead a group without a quorum. Twice an election's time, so that a new leader is there by then. Scaled.
 pub(super) const ATTEMPT: Duration = Duration::from_secs(1);
 
 /// The longest that a request waits which can be repeated, before it is.
@@ -63,7 +63,7 @@ impl Router {
         let mut named = None;
         let mut pause = PAUSE_FIRST;
         let mut unreadable = None;
-        let mut attempt = ATTEMPT;
+        let mut attempt = self.node.view().scaled(ATTEMPT);
         let mut was_late = false;
         let expected = self.known_leader(group);
         loop {
@@ -97,7 +97,7 @@ impl Router {
             // A write may take long only because there is much to write, and each time there is more. A leader that is late
             // again would have been replaced by now if it hung: it is slow, or far away.
             if may_have_written || (is_late && mem::replace(&mut was_late, true)) {
-                attempt = (2 * attempt).min(ATTEMPT_LONGEST);
+                attempt = (2 * attempt).min(self.node.view().scaled(ATTEMPT_LONGEST));
             }
             match &answer {
                 Ok(_) => self.silent.remove(to),

@@ -172,7 +172,7 @@ impl Router {
     ) -> Result<Vec<Answered>, RequestError> {
         let mut answers = Vec::new();
         let mut asked: BTreeMap<PartitionId, Vec<NodeId>> = BTreeMap::new();
-        let (mut pause, mut patience) = (PAUSE_FIRST, ATTEMPT);
+        let (mut pause, mut patience) = (PAUSE_FIRST, self.node.view().scaled(ATTEMPT));
         while let Some(first) = partitions.first().copied() {
             let no_leader = || no_leader(GroupId::of_partition(first));
             if Instant::now() >= deadline {

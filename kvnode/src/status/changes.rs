@@ -127,8 +127,10 @@ impl Observer {
             told.replicas.look(self.reporter.summaries(), at, |it| self.view.name_of(it));
         if let Some(view) = &told.view {
             lines.extend(told.peers.look(self.peers.troubles(), view));
+            lines.extend(told.peers.look_at_relays(self.peers.relayed(), view));
         }
         lines.extend(self.alarms(told));
+        told.disk.stall = self.view.scaled(self.disk_stall);
         lines.extend(told.disk.look(self.disk.room(), self.syncs.take_longest()));
         lines.extend(progress(told, at));
         lines

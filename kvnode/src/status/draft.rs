@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kvapi::plans::DiskRoom;
+use kvcore::decisions::links;
 use kvcore::report::Reports;
 use migration::readable_bytes;
 use placement::{Change, NodeId, PartitionId, PlanRefusal, RingPlan};
@@ -39,6 +40,14 @@ pub enum DraftRefusal {
         /// Bytes that are free, without those that the node keeps free.
         room: u64,
     },
+    /// A node that is to be evicted lives.
+    #[error("node {node} is up: {witness} still receives its heartbeats. Fix the network")]
+    StillHeard {
+        /// The node.
+        node: NodeId,
+        /// One that hears it.
+        witness: NodeId,
+    },
 }
 
 impl DraftRefusal {
@@ -47,6 +56,7 @@ impl DraftRefusal {
         match self {
             Self::Rule(refusal) => refusal.rule(),
             Self::DiskSpace { .. } => "disk-space",
+            Self::StillHeard { .. } => "live-node",
         }
     }
 }
@@ -62,6 +72,11 @@ pub struct Prepared {
 
 /// Makes the plan for some changes. It takes time on a large ring, so it is nothing for an async thread.
 pub fn prepare(view: &View, draft: &[Change], reports: Reports) -> Result<Prepared, DraftRefusal> {
+    for node in draft.iter().filter_map(Change::lost) {
+        if let Some(witness) = links::witness(&reports, node) {
+            return Err(DraftRefusal::StillHeard { node, witness });
+        }
+    }
     let rules = view.state.settings.rules();
     let plan = placement::plan(&view.state.ring, draft, &rules)?;
     let sizes = Sizes::new(view, &plan, reports);

@@ -2,15 +2,18 @@
 //!
 //! The API's types are distinct from the core's types. This module converts the core's state to the API's types.
 
+mod advice;
 pub(crate) mod changes;
-pub(crate) mod draft;
+pub mod draft;
 pub mod gauges;
 pub(crate) mod node_report;
 pub mod nodes;
 pub mod page;
 pub mod partitions;
 pub mod plans;
+pub(crate) mod possible;
 pub mod preview;
+mod timing;
 mod verdict;
 pub mod words;
 
@@ -178,6 +181,7 @@ pub fn status(
     }
     let plan = state.plans.iter().rev().find(|plan| !plan.is_over());
     let read_only_until_ms = read_only_until(reports);
+    let timing = timing::timing(view, reports);
     let end_read_only =
         || Some("the cluster is read-only: `kvctl read-only off` enables writes".to_owned());
     ClusterStatus {
@@ -196,9 +200,10 @@ pub fn status(
         read_only_until_ms,
         maintenance: in_maintenance(view),
         alarms: nodes::cluster_alarms(view, &nodes, reports),
-        hint: verdict::next_step(view, &nodes, &availability)
+        hint: advice::next_step(view, &nodes, &availability, &timing, reports)
             .or_else(|| read_only_until_ms.and_then(|_| end_read_only())),
         availability,
+        timing,
         nodes,
     }
 }
@@ -219,6 +224,15 @@ fn in_maintenance(view: &View) -> Vec<NodeName> {
     let mut names: Vec<_> = names.collect();
     names.sort();
     names
+}
+
+/// Changes that were valid when they were staged may not be any more.
+pub fn add_refusal(status: &mut ClusterStatus, view: &View, refusal: &draft::DraftRefusal) {
+    if status.hint.as_deref() == Some(advice::APPLY_STAGED) {
+        let why = plans::with_names(refusal, view);
+        status.hint =
+            Some(format!("the staged changes cannot be applied ({why}): `kvctl plan clear`"));
+    }
 }
 
 /// Adds that the cluster can do more than it does: whoever answers supports a newer feature level.

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use kvcore::event::Alarm;
 use kvcore::group::GroupSummary;
 use kvcore::message::DiskRoom;
-use kvcore::report::{AlarmReport, NodeReport, RaftReport, ReplicaReport};
+use kvcore::report::{AlarmReport, NodeReport, RaftReport, ReplicaReport, Vitals};
 use kvcore::{GroupId, Level};
 use placement::{NodeId, PartitionId};
 use storage::{CountedReplica, Database, DiskGuard};
@@ -89,12 +89,13 @@ impl Reporter {
     /// This node's report, as things are now.
     pub async fn own(&self) -> NodeReport {
         let reporter = self.clone();
-        let mut summaries = self.parts.core.summaries().await;
+        let core = &self.parts.core;
+        let (mut summaries, vitals) = tokio::join!(core.summaries(), core.vitals());
         if summaries.is_empty() {
             // The core is too busy to tell.
             summaries = self.summaries().to_vec();
         }
-        let measure = move || reporter.measure(&summaries);
+        let measure = move || reporter.measure(&summaries, vitals);
         // Interrupted only when the runtime ends, and whoever asks with it.
         tokio::task::spawn_blocking(measure).await.unwrap_or_default()
     }
@@ -116,7 +117,7 @@ impl Reporter {
     }
 
     /// May read the disk.
-    fn measure(&self, summaries: &[GroupSummary]) -> NodeReport {
+    fn measure(&self, summaries: &[GroupSummary], vitals: Vitals) -> NodeReport {
         let ReporterParts { local: node, peers, disk, .. } = &self.parts;
         let space = disk.space().ok();
         let cluster_group = summaries.iter().find(|it| it.group == GroupId::CLUSTER);
@@ -140,6 +141,8 @@ impl Reporter {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             alarms: [self.history_alarms(summaries), self.alarms()].concat(),
             unreachable: peers.troubles(),
+            relayed: peers.relayed(),
+            vitals: if level >= Level::NINTH { vitals } else { Vitals::default() },
         }
     }
 

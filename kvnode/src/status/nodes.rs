@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use kvapi::admin::{Alarm, NodeInfo, NodeStage, NodeStatus, ReplicaInfo, ReplicaRole};
 use kvcore::ClusterId;
 use kvcore::cluster::Registration;
-use kvcore::report::{AlarmReport, NodeReport, Part, ReplicaReport, Reports};
+use kvcore::decisions::links;
+use kvcore::report::{AlarmReport, NodeReport, Part, RaftReport, ReplicaReport, Reports};
 use placement::NodeId;
 
-use super::plans::with_names;
+use super::plans::{name_of, with_names};
 use super::verdict::is_down;
 use super::words::all_of;
+use crate::observability::alarms::Standing;
 use crate::view::View;
 
 /// A node that reports.
@@ -29,6 +31,9 @@ pub struct Reporting<'a> {
 pub fn info(node: &Reporting<'_>, view: Option<&View>, with_replicas: bool) -> NodeInfo {
     let Reporting { registration, cluster, stage, report } = node;
     let leaders = report.replicas.iter().filter(|it| it.raft.part == Part::Leader).count();
+    let rafts = report.replicas.iter().map(|it| &it.raft).chain(&report.cluster_group);
+    let is_leaderless =
+        |raft: &&RaftReport| raft.leader.is_none() && raft.voters.contains(&registration.id);
     let replicas = || report.replicas.iter().map(|it| replica(it, view)).collect();
     NodeInfo {
         cluster_id: cluster.map(|cluster| cluster.to_string()),
@@ -44,6 +49,8 @@ pub fn info(node: &Reporting<'_>, view: Option<&View>, with_replicas: bool) -> N
         view_age_ms: report.view_age_ms,
         partitions: number(report.replicas.len()),
         leaders: number(leaders),
+        replicas_not_ready: number(rafts.filter(is_leaderless).count())
+            .max(report.vitals.catching_up),
         replicas: with_replicas.then(replicas),
         log_bytes: report.log_bytes,
         data_bytes: report.data_bytes,
@@ -99,7 +106,15 @@ fn alarms(report: &NodeReport, view: Option<&View>) -> Vec<Alarm> {
         let name = view?.name_of(*peer)?;
         Some(Alarm { code: "peer-unreachable".to_owned(), detail: format!("{name}: {reason}") })
     });
-    own.chain(cut_off).collect()
+    let relayed = report.relayed.iter().filter_map(|(peer, relay)| {
+        let detail = format!("{}: {}", view?.name_of(*peer)?, relayed_through(view?, *relay));
+        Some(Alarm { code: "peer-unreachable".to_owned(), detail })
+    });
+    own.chain(cut_off).chain(relayed).collect()
+}
+
+fn relayed_through(view: &View, relay: NodeId) -> String {
+    format!("no direct connection; traffic is relayed through {}", name_of(view, relay))
 }
 
 /// What is wrong in the cluster, each thing once: a node that is down is one alarm, however many others
@@ -109,26 +124,34 @@ pub fn cluster_alarms(view: &View, nodes: &[NodeStatus], reports: &Reports) -> V
     let reason = |node: NodeId| reports.values().find_map(|report| report.unreachable.get(&node));
     for node in nodes.iter().filter(is_down) {
         let why = reason(node.id).map_or("not responding", String::as_str);
-        let detail = format!("{} ({}): {why}", node.name, node.zone);
+        let heard = links::witness(reports, node.id)
+            .map(|by| format!("; {} still receives its heartbeats", name_of(view, by)));
+        let detail = format!("{} ({}): {why}{}", node.name, node.zone, heard.unwrap_or_default());
         alarms.push(Alarm { code: "node-down".to_owned(), detail });
     }
     for node in nodes {
         let Some(report) = reports.get(&node.id) else { continue };
         alarms.extend(report.alarms.iter().map(|it| {
             let Alarm { code, detail } = alarm(it, Some(view));
-            Alarm { code, detail: format!("{}: {detail}", node.name) }
+            // This one is about another node than the one that raises it.
+            let is_own = code != Standing::Unrepaired.code();
+            Alarm { code, detail: if is_own { format!("{}: {detail}", node.name) } else { detail } }
         }));
     }
-    alarms.extend(cut_links(nodes, reports));
+    alarms.extend(cut_links(view, nodes, reports));
     alarms
 }
 
 /// Nodes that answer here and cannot be reached from elsewhere: one alarm for each of them.
-fn cut_links(nodes: &[NodeStatus], reports: &Reports) -> Vec<Alarm> {
-    let mut missed: BTreeMap<NodeId, (Vec<&str>, &str)> = BTreeMap::new();
+fn cut_links(view: &View, nodes: &[NodeStatus], reports: &Reports) -> Vec<Alarm> {
+    let mut missed: BTreeMap<NodeId, (Vec<&str>, String)> = BTreeMap::new();
     for node in nodes {
         let Some(report) = reports.get(&node.id) else { continue };
-        for (peer, reason) in report.unreachable.iter().filter(|(it, _)| reports.contains_key(it)) {
+        let unreachable = report.unreachable.iter().map(|(peer, reason)| (peer, reason.clone()));
+        let relayed =
+            report.relayed.iter().map(|(peer, relay)| (peer, relayed_through(view, *relay)));
+        for (peer, reason) in unreachable.chain(relayed).filter(|(it, _)| reports.contains_key(it))
+        {
             let (by, _) = missed.entry(*peer).or_insert((Vec::new(), reason));
             by.push(node.name.as_str());
         }

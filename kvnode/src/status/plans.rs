@@ -11,10 +11,11 @@ use kvapi::plans::{
 use kvcore::cluster;
 use kvcore::report::{NodeReport, Reports};
 use migration::{
-    Gate, Move, MoveId, Obstacle, Phase, Plan, PlanId, PlanKind, Signals, Stage, Step,
+    Gate, Move, MoveId, Obstacle, Phase, Plan, PlanId, PlanKind, Signals, Stage, Step, WayOut,
 };
 use placement::{Change, NodeId, PartitionId};
 
+use super::possible::{can_cancel, can_remove, can_roll_back};
 use super::words::all_of;
 use crate::runtime::clock;
 use crate::view::View;
@@ -60,13 +61,16 @@ pub fn with_names(text: &impl Display, view: &View) -> String {
 
 /// A change in words.
 pub fn change(view: &View, change: &Change) -> String {
+    let is_carried_on =
+        view.state.draft.contains(change) && view.state.pending_evictions().contains(change);
     match change {
         Change::Join(spec) => format!("join {} in zone {}", spec.name, spec.zone),
         Change::Drain(node) => format!("drain {}", name_of(view, *node)),
-        Change::Remove(node)
-            if view.state.barred_members().contains(node) && view.state.draft.contains(change) =>
-        {
+        Change::Remove(node) if is_carried_on => {
             format!("remove the evicted {}", name_of(view, *node))
+        }
+        Change::ReplaceLost { old: _, new } if is_carried_on => {
+            format!("replace the evicted {0} with the new {0}", new.name)
         }
         Change::Remove(node) => format!("remove {}", name_of(view, *node)),
         Change::Replace { old, new } => {
@@ -78,6 +82,7 @@ pub fn change(view: &View, change: &Change) -> String {
         Change::Reweight { node, weight } => {
             format!("change the weight of {} to {weight}", name_of(view, *node))
         }
+        Change::Rezone { node, zone } => format!("move {} to zone {zone}", name_of(view, *node)),
     }
 }
 
@@ -171,13 +176,6 @@ pub fn kind(plan: &Plan) -> String {
         PlanKind::Rollback(of) => format!("rollback of plan {of}"),
         PlanKind::Repair => "automatic repair".to_owned(),
     }
-}
-
-/// Whether `migrate rollback` would take a plan back now. There is no way back to a ring with nodes that
-/// were removed.
-pub fn can_roll_back(view: &View, plan: &Plan) -> bool {
-    let is_current = view.state.current_plan().is_some_and(|current| current.id == plan.id);
-    is_current && plan.is_serving() && cluster::rollback_order(&view.state, plan.id, 0).is_ok()
 }
 
 /// Until when old copies are kept for a rollback, in unix milliseconds; none if there are none, or if
@@ -395,20 +393,18 @@ fn explain(view: &View, plan: &Plan, it: &Move, reports: &Reports) -> migration:
     if let Some(told) = needed.and_then(|node| cut_off(view, node, reports)) {
         return told;
     }
-    let rate = view.state.settings.copy_rate(&plan.changes);
-    let mut told = migration::why(plan, it, rate, |node| name_of(view, node));
-    if told.command.as_deref() == Some(migration::AFTER_THE_SWAP) {
-        told.command = Some(in_grace(view, plan).to_owned());
-    }
-    told
+    why_move(view, plan, it)
 }
 
-/// What an operator can do with a plan whose old copies are kept.
-fn in_grace(view: &View, plan: &Plan) -> &'static str {
-    match can_roll_back(view, plan) {
-        true => migration::AFTER_THE_SWAP,
-        false => "kvctl migrate end-grace (deletes the old replicas now)",
-    }
+/// What a move waits for by the cluster state, with the commands that would be accepted.
+pub fn why_move(view: &View, plan: &Plan, moved: &Move) -> migration::Explanation {
+    let is_open = |way| match way {
+        WayOut::Cancel => can_cancel(plan),
+        WayOut::Rollback => can_roll_back(view, plan),
+        WayOut::Remove(node) => can_remove(view, node),
+    };
+    let rate = view.state.settings.copy_rate(&plan.changes);
+    migration::why(plan, moved, rate, |node| name_of(view, node), is_open)
 }
 
 /// A node that answers here and that others cannot reach: nothing is wrong with it, but with the way between them.
@@ -466,7 +462,7 @@ fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<&'static str>) {
         ),
         Phase::Published { .. } if grace_ends_at(view, plan).is_some() => (
             words("the new ring is in use; old replicas are kept until the grace period ends"),
-            Some(in_grace(view, plan)),
+            Some(migration::during_grace(can_roll_back(view, plan))),
         ),
         Phase::Published { .. } => (unmet(plan.signals.as_ref()), None),
     }
@@ -503,5 +499,6 @@ pub fn settings(settings: &cluster::ClusterSettings) -> ClusterSettings {
         repair_after_ms: millis(settings.repair_after()),
         membership_voters: settings.group0_voters(),
         scrub_every_ms: millis(settings.scrub_every()),
+        election_timeout_ms: millis(Some(settings.election_timeout())),
     }
 }

@@ -11,7 +11,8 @@ use placement::{
 };
 
 use super::draft::{Draft, Prepared, Sizes};
-use super::plans::{can_roll_back, change, name_of, with_names};
+use super::plans::{change, name_of, with_names};
+use super::possible::can_roll_back;
 use super::words::{all_of, any_of, sorted};
 use crate::runtime::clock;
 use crate::view::View;
@@ -201,7 +202,7 @@ fn risks(view: &View, plan: &RingPlan) -> Vec<String> {
     if !targets.is_empty() {
         let targets = any_of(targets);
         risks.push(format!(
-            "if {targets} fails before the new ring is published, the plan stalls and clients are unaffected; \
+            "if {targets} fails before it takes over, the plan stalls and clients are unaffected; \
              `kvctl migrate cancel` cancels it"
         ));
     }

@@ -104,13 +104,23 @@ impl Wire {
         local: &LocalNode,
         ours: &T,
     ) -> Result<T, FrameError> {
-        self.writer.write_all(&greeting(local, FrameKind::Meeting, ours)).await?;
-        self.writer.flush().await?;
-        self.receive().await
+        self.send(local, ours).await?;
+        self.receive(local).await
     }
 
-    async fn receive<T: DeserializeOwned>(&mut self) -> Result<T, FrameError> {
-        let frame = timeout(GREETING_TIMEOUT + PROBE_TIMEOUT, self.reader.next()).await;
+    /// Sends a step of the meeting.
+    pub async fn send<T: Serialize>(&mut self, local: &LocalNode, ours: &T) -> std::io::Result<()> {
+        self.writer.write_all(&greeting(local, FrameKind::Meeting, ours)).await?;
+        self.writer.flush().await
+    }
+
+    /// Waits for a step of the meeting. The other end may have to sync its disk first.
+    pub async fn receive<T: DeserializeOwned>(
+        &mut self,
+        local: &LocalNode,
+    ) -> Result<T, FrameError> {
+        let patience = local.view().scaled(GREETING_TIMEOUT) + PROBE_TIMEOUT;
+        let frame = timeout(patience, self.reader.next()).await;
         let frame =
             frame.map_err(|_elapsed| std::io::Error::from(std::io::ErrorKind::TimedOut))??;
         parse_greeting(&frame.ok_or(FrameError::Truncated)?, FrameKind::Meeting)
@@ -122,7 +132,7 @@ async fn answers(local: &LocalNode, node: NodeId, predecessor: &Admitted) -> boo
     let probe = async {
         let mut wire =
             greet(local, &predecessor.address, Some(node), Channel::Requests).await.ok()?;
-        let (introduction, _): (Introduction, String) = wire.receive().await.ok()?;
+        let (introduction, _): (Introduction, String) = wire.receive(local).await.ok()?;
         Some(introduction.incarnation)
     };
     timeout(PROBE_TIMEOUT, probe).await == Ok(Some(predecessor.incarnation))

@@ -9,7 +9,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use metrics::{Counter, Histogram, counter, histogram};
-use placement::NodeId;
 use thiserror::Error;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
@@ -29,6 +28,8 @@ const QUEUE_MAX: usize = 4096;
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Requests of one connection that may be without an answer.
 const PENDING_MAX: usize = 16 << 10;
+/// How often a connection that was left is checked for callers who still wait.
+const DRAIN_POLL: Duration = Duration::from_millis(100);
 
 /// Why a request has no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -176,13 +177,16 @@ type Pending = Mutex<HashMap<u64, oneshot::Sender<Answered>>>;
 
 impl CallsTask {
     /// Connects, sends and hands answers out until the callers' end is gone.
-    pub async fn run(mut self, node: NodeId, mut link: Link) {
+    pub async fn run(mut self, mut link: Link) {
         while !self.queue.is_closed() {
-            match link.connect(node, Channel::Requests).await {
+            match link.connect(Channel::Requests).await {
                 Ok(connection) => {
                     self.shared.away.store(false, Ordering::Release);
-                    let error = self.drive(&link, connection).await;
-                    link.lost(node, "requests", error.err());
+                    let mut next = Ok(Some(connection));
+                    while let Ok(Some(connection)) = next {
+                        next = self.drive(&link, connection).await;
+                    }
+                    next.err().inspect(|error| link.lost("requests", error));
                 }
                 Err(pause) => {
                     self.shared.away.store(true, Ordering::Release);
@@ -197,19 +201,33 @@ impl CallsTask {
         }
     }
 
-    /// Uses a connection until it ends; what was sent and not answered by then is lost.
-    async fn drive(&mut self, link: &Link, connection: Greeted) -> Result<(), FrameError> {
-        let Greeted { wire: Wire { mut reader, mut writer, .. }, mut pass } = connection;
-        let pending = Pending::default();
+    /// Uses a connection until it ends; what was sent and not answered by then is lost. If a better connection takes its
+    /// place, that is returned, and the responses on this one are still read.
+    async fn drive(
+        &mut self,
+        link: &Link,
+        connection: Greeted,
+    ) -> Result<Option<Greeted>, FrameError> {
+        let Greeted { wire: Wire { mut reader, mut writer, .. }, mut pass, relay } = connection;
+        let (pending, outdated) = (Pending::default(), link.outdated(relay, Channel::Requests));
         let ended = tokio::select! {
             () = pass.revoked() => Err(FrameError::Truncated),
-            ended = read_answers(&mut reader, &pending) => ended,
-            ended = self.write_requests(link, &mut writer, &pending) => ended,
+            ended = read_answers(&mut reader, &pending) => ended.map(|()| None),
+            ended = self.write_requests(link, &mut writer, &pending, outdated) => ended,
         };
-        for (_, answer) in lock(&pending).drain() {
-            // A caller that is gone does not mind.
-            let _ = answer.send(Err(CallError::Lost));
+        if ended.is_err() {
+            lose_all(&pending);
+            return ended;
         }
+        tokio::spawn(async move {
+            let _still_open = writer;
+            tokio::select! {
+                () = pass.revoked() => {}
+                _ = read_answers(&mut reader, &pending) => {}
+                () = all_answered(&pending) => {}
+            }
+            lose_all(&pending);
+        });
         ended
     }
 
@@ -218,11 +236,20 @@ impl CallsTask {
         link: &Link,
         writer: &mut (impl AsyncWrite + Unpin),
         pending: &Pending,
-    ) -> Result<(), FrameError> {
+        outdated: impl Future<Output = Option<Greeted>>,
+    ) -> Result<Option<Greeted>, FrameError> {
+        let mut outdated = Box::pin(outdated);
         let mut next_id = 1;
         let mut buffer = Vec::new();
         let mut queued = Vec::new();
-        while self.queue.recv_many(&mut queued, QUEUE_MAX).await > 0 {
+        loop {
+            tokio::select! {
+                biased;
+                next = &mut outdated => return Ok(next),
+                count = self.queue.recv_many(&mut queued, QUEUE_MAX) => if count == 0 {
+                    return Ok(None);
+                }
+            }
             let bytes = queued.iter().map(|call: &QueuedCall| call.bytes).sum();
             self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             let mut calls = queued.drain(..).peekable();
@@ -250,7 +277,6 @@ impl CallsTask {
                 buffer.shrink_to(BUFFER_BYTES_KEPT);
             }
         }
-        Ok(())
     }
 
     fn fail_queued(&mut self) {
@@ -258,6 +284,20 @@ impl CallsTask {
             self.shared.queued_bytes.fetch_sub(call.bytes, Ordering::Relaxed);
             refuse(call, NotSent::Unreachable);
         }
+    }
+}
+
+/// Waits until no caller waits for a response any more.
+async fn all_answered(pending: &Pending) {
+    while !lock(pending).values().all(oneshot::Sender::is_closed) {
+        tokio::time::sleep(DRAIN_POLL).await;
+    }
+}
+
+fn lose_all(pending: &Pending) {
+    for (_, answer) in lock(pending).drain() {
+        // A caller that is gone does not mind.
+        let _ = answer.send(Err(CallError::Lost));
     }
 }
 

@@ -275,6 +275,11 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Ok(Some(Frame { kind: header.kind, sender: header.sender, body }))
     }
 
+    /// What it reads from. Bytes that were read beyond the last frame are lost.
+    pub fn into_source(self) -> R {
+        self.source
+    }
+
     /// Memory held for what has not been handed out.
     #[cfg(test)]
     pub fn buffered_capacity(&self) -> usize {

@@ -25,3 +25,17 @@ pub fn split(stream: Stream) -> (ReadHalf, WriteHalf) {
         }
     }
 }
+
+/// The socket beneath a connection. Neither end may have anything left to read or to flush.
+pub fn socket_of(read: ReadHalf, write: WriteHalf) -> TcpStream {
+    match (read, write) {
+        (Either::Left(read), Either::Left(write)) => {
+            read.reunite(write).expect("both halves are of one connection")
+        }
+        (Either::Right(read), Either::Right(write)) => match read.unsplit(write) {
+            TlsStream::Client(stream) => stream.into_inner().0,
+            TlsStream::Server(stream) => stream.into_inner().0,
+        },
+        _ => unreachable!("both halves are of one connection"),
+    }
+}

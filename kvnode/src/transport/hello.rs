@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use kvapi::stream::Stream;
 use kvcore::cluster::Health;
+use kvcore::report::OTHER_NODE;
 use kvcore::{ClusterId, codec};
 use placement::{NodeId, NodeName};
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,8 @@ pub enum Channel {
     Messages,
     /// Requests of the dialling node and their answers.
     Requests,
+    /// Another connection, which the accepting node relays to this one. Since feature level 9.
+    Relay(NodeId),
 }
 
 /// Body of the first frame of a connection.
@@ -79,7 +82,7 @@ pub enum HelloRefusal {
     #[error("both nodes must belong to a cluster to exchange messages")]
     NoCluster,
     /// Another node than the one meant listens at the address.
-    #[error("it is a different node, with its own data directory")]
+    #[error("it is {OTHER_NODE}")]
     OtherNode {
         /// The node meant.
         expected: NodeId,
@@ -138,7 +141,7 @@ pub enum ConnectError {
         refusal: HelloRefusal,
     },
     /// Another node answers at the address, as after its disk was wiped.
-    #[error("a different node, with its own data directory, is listening at {address}")]
+    #[error("{OTHER_NODE}, is listening at {address}")]
     OtherNode {
         /// The address.
         address: String,
@@ -196,6 +199,8 @@ impl ConnectError {
 pub(super) struct Greeted {
     pub wire: Wire,
     pub pass: Pass,
+    /// The node that relays it; none if it is direct.
+    pub relay: Option<NodeId>,
 }
 
 /// Dials an address, greets, and meets whoever answers.
@@ -205,10 +210,18 @@ pub(super) async fn dial(
     expected: Option<NodeId>,
     channel: Channel,
 ) -> Result<Greeted, ConnectError> {
-    let mut wire = greet(local, address, expected, channel).await?;
+    meet(local, address, greet(local, address, expected, channel).await?).await
+}
+
+/// Meets the node at an address, which has greeted.
+pub(super) async fn meet(
+    local: &LocalNode,
+    address: &str,
+    mut wire: Wire,
+) -> Result<Greeted, ConnectError> {
     let address = address.to_owned();
     match wire.meet(local, true).await {
-        Ok(pass) => Ok(Greeted { wire, pass }),
+        Ok(pass) => Ok(Greeted { wire, pass, relay: None }),
         Err(NotMet::Frame(source)) => Err(ConnectError::Protocol { address, source }),
         Err(source) => Err(ConnectError::NotMet { address, source }),
     }
@@ -221,11 +234,21 @@ pub(super) async fn greet(
     expected: Option<NodeId>,
     channel: Channel,
 ) -> Result<Wire, ConnectError> {
+    greet_over(local, address, (expected, channel), || connect(address)).await
+}
+
+/// Greets the node at an address over a socket that `connect` opens.
+pub(super) async fn greet_over<F: Future<Output = Result<TcpStream, ConnectError>>>(
+    local: &LocalNode,
+    address: &str,
+    (expected, channel): (Option<NodeId>, Channel),
+    connect: impl Fn() -> F,
+) -> Result<Wire, ConnectError> {
     let silent = || ConnectError::Silent { address: address.to_owned() };
     let protocol = |source| ConnectError::Protocol { address: address.to_owned(), source };
     let untrusted = |reason| ConnectError::Untrusted { address: address.to_owned(), reason };
 
-    let (stream, certified) = open(local, address).await?;
+    let (stream, certified) = open(local, address, connect).await?;
     let (read_half, mut writer) = split(stream);
     let mut reader = FrameReader::new(read_half);
 
@@ -268,17 +291,18 @@ pub(super) async fn greet(
 }
 
 /// Connects to an address; encrypted, and with the name in the other's certificate, where this node has credentials.
-async fn open(
+async fn open<F: Future<Output = Result<TcpStream, ConnectError>>>(
     local: &LocalNode,
     address: &str,
+    connect: impl Fn() -> F,
 ) -> Result<(Stream, Option<NodeName>), ConnectError> {
-    let stream = connect(address).await?;
+    let stream = connect().await?;
     let Some(credentials) = local.credentials() else { return Ok((Stream::Plain(stream), None)) };
     match timeout(GREETING_TIMEOUT, credentials.connect_node(stream)).await {
         Ok(Ok(opened)) => Ok(opened),
         // It may have no credentials yet.
         Ok(Err(_)) | Err(_) if credentials.is_optional() => {
-            Ok((Stream::Plain(connect(address).await?), None))
+            Ok((Stream::Plain(connect().await?), None))
         }
         Ok(Err(error)) => {
             let (address, reason) = (address.to_owned(), error.to_string());
@@ -288,7 +312,8 @@ async fn open(
     }
 }
 
-async fn connect(address: &str) -> Result<TcpStream, ConnectError> {
+/// Opens a socket to an address.
+pub(super) async fn connect(address: &str) -> Result<TcpStream, ConnectError> {
     let unreachable = |source| ConnectError::Unreachable { address: address.to_owned(), source };
     if address.contains(FORGOTTEN_DOMAIN) {
         return Err(unreachable(std::io::Error::other(

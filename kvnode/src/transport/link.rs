@@ -1,121 +1,161 @@
-//! What the two connections to a peer have in common: dialling, pausing, and telling of trouble
-//! once.
+//! What the two connections to a peer have in common: dialling, directly or through a relay, and pausing.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use metrics::counter;
 use placement::NodeId;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
 
 use super::frame::FrameError;
 use super::hello::{Channel, ConnectError, Greeted, dial};
+use super::relay;
 use super::socket::BackOff;
+use super::troubles::Troubles;
 use crate::identity::local::LocalNode;
 use crate::observability::log_once::LogOnce;
 
-/// Why peers cannot be reached now, for people, and since when.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Troubles {
-    by_node: Arc<Mutex<BTreeMap<NodeId, (String, Instant)>>>,
-}
-
-impl Troubles {
-    /// The peers that cannot be reached now, and why.
-    pub fn list(&self) -> BTreeMap<NodeId, String> {
-        let by_node = self.by_node.lock().unwrap_or_else(PoisonError::into_inner);
-        by_node.iter().map(|(node, (trouble, _))| (*node, trouble.clone())).collect()
-    }
-
-    /// For how long all attempts have failed.
-    pub fn lasted(&self, node: NodeId) -> Duration {
-        let by_node = self.by_node.lock().unwrap_or_else(PoisonError::into_inner);
-        by_node.get(&node).map_or(Duration::ZERO, |(_, since)| since.elapsed())
-    }
-
-    /// Notes how an attempt went.
-    fn note(&self, node: NodeId, trouble: Option<String>) {
-        let mut by_node = self.by_node.lock().unwrap_or_else(PoisonError::into_inner);
-        let since = by_node.remove(&node).map_or_else(Instant::now, |(_, since)| since);
-        by_node.extend(trouble.map(|trouble| (node, (trouble, since))));
-    }
-}
+/// The head start of a direct connection over a relayed one.
+const RELAY_AFTER: Duration = Duration::from_millis(250);
+/// How often a direct connection is tried while a relayed one is used.
+const DIRECT_EVERY: Duration = Duration::from_secs(2);
 
 /// Dials one peer for one purpose, again and again.
 #[derive(Debug)]
 pub(super) struct Link {
     local: LocalNode,
+    node: NodeId,
     troubles: Troubles,
     back_off: BackOff,
     /// Changes when the peer connects to this node.
     greetings: watch::Receiver<()>,
+    /// The relay of the newest connection of either link; none if that is direct.
+    relay: watch::Sender<Option<NodeId>>,
+    /// At most one attempt through a relay. It runs beside the direct attempts, and never delays them.
+    detour: JoinSet<Result<Greeted, ConnectError>>,
+    /// A relayed connection that was made during a pause.
+    waiting: Option<Greeted>,
     /// What the peer did wrong on its connections.
     breaches: LogOnce<&'static str>,
 }
 
 impl Link {
-    pub fn new(local: LocalNode, node: NodeId, troubles: Troubles) -> Self {
-        let greetings = local.greetings_of(node);
-        Self { local, troubles, back_off: BackOff::new(), greetings, breaches: LogOnce::default() }
+    /// The links for messages and for requests.
+    pub fn pair(local: &LocalNode, node: NodeId, troubles: &Troubles) -> [Self; 2] {
+        let relay = watch::Sender::new(None);
+        std::array::from_fn(|_| Self {
+            local: local.clone(),
+            node,
+            troubles: troubles.clone(),
+            back_off: BackOff::new(),
+            greetings: local.greetings_of(node),
+            relay: relay.clone(),
+            detour: JoinSet::new(),
+            waiting: None,
+            breaches: LogOnce::default(),
+        })
     }
 
-    /// Waits before the next dial. Returns `true` early if the peer has connected to this node since the last dial
-    /// began: a restarted peer must not count as unreachable for the rest of the back-off.
+    /// Waits before the next dial. Returns `true` early if a relay has reached the peer, or if the peer has connected to
+    /// this node since the last dial began: a restarted peer must not count as unreachable for the rest of the back-off.
     pub async fn pause(&mut self, pause: Duration) -> bool {
-        timeout(pause, self.greetings.changed()).await.is_ok()
+        tokio::select! {
+            () = sleep(pause) => false,
+            Ok(()) = self.greetings.changed() => true,
+            Some(Ok(Ok(relayed))) = self.detour.join_next() => {
+                self.waiting = Some(relayed);
+                true
+            }
+        }
     }
 
     pub fn local(&self) -> &LocalNode {
         &self.local
     }
 
-    /// Dials an address that the peer has named, and then the one that the directory gives it now; else says how long to pause.
-    pub async fn connect(&mut self, node: NodeId, channel: Channel) -> Result<Greeted, Duration> {
+    /// Connects to the peer, directly if possible; else says how long to pause.
+    pub async fn connect(&mut self, channel: Channel) -> Result<Greeted, Duration> {
+        let node = self.node;
         self.greetings.mark_unchanged();
-        let address = self
-            .local
-            .view()
-            .with(|view| Some(view?.node(node)?.registration.peer_address.clone()));
-        let claimed = self.local.claimed_address(node).filter(|it| Some(it) != address.as_ref());
-        if claimed.is_none()
+        if self.local.claimed_address(node).is_none()
             && self.local.view().with(|view| view.is_some_and(|view| view.state.is_gone(node)))
         {
-            self.troubles.note(node, None);
+            self.troubles.clear(node);
             return Err(self.back_off.next());
         }
-        let mut dialled = Err(ConnectError::UnknownNode { node });
-        for address in [claimed, address].into_iter().flatten() {
-            dialled = dial(&self.local, &address, Some(node), channel).await;
-            match dialled {
-                Ok(_) => break,
-                Err(ConnectError::Silent { .. }) => {
-                    self.local.admissions().note_silence(node, &address)
+        let connected = match self.waiting.take() {
+            Some(relayed) => Ok(relayed),
+            None => {
+                self.start_detour(channel);
+                tokio::select! {
+                    biased;
+                    direct = dial_directly(&self.local, node, channel) => direct,
+                    Some(Ok(Ok(relayed))) = self.detour.join_next() => Ok(relayed),
                 }
-                Err(_) => {}
             }
-        }
-        match dialled {
+        };
+        match connected {
             Ok(connection) => {
+                self.detour = JoinSet::new();
                 self.back_off.reset();
-                counter!("ringkv_peer_connects_total", "result" => "ok").increment(1);
-                self.troubles.note(node, None);
+                self.note_connected(connection.relay);
                 Ok(connection)
             }
             Err(error) => {
                 counter!("ringkv_peer_connects_total", "result" => error.label()).increment(1);
-                self.troubles.note(node, Some(error.to_string()));
+                self.troubles.note_failure(node, error.to_string());
                 Err(self.back_off.next())
             }
         }
     }
 
+    /// Waits until a connection should be left. A relayed one gives way to a direct one, which is returned. A direct one
+    /// is left when the other link has found the way cut: an idle connection would lose a request before it noticed.
+    pub async fn outdated(&self, relay: Option<NodeId>, channel: Channel) -> Option<Greeted> {
+        let Some(relay) = relay else {
+            // The sender is here.
+            let _ = self.relay.subscribe().wait_for(Option::is_some).await;
+            return None;
+        };
+        loop {
+            if let Ok(direct) = dial_directly(&self.local, self.node, channel).await {
+                self.note_connected(None);
+                return Some(direct);
+            }
+            self.troubles.note_relay(self.node, relay);
+            sleep(DIRECT_EVERY).await;
+        }
+    }
+
+    fn start_detour(&mut self, channel: Channel) {
+        if !self.detour.is_empty() {
+            return;
+        }
+        let (local, target) = (self.local.clone(), self.node);
+        let reaches = |node| self.troubles.is_direct(node);
+        let last = *self.relay.borrow();
+        let Some(relays) = relay::choose(&local, target, reaches, last) else { return };
+        self.detour.spawn(async move {
+            sleep(RELAY_AFTER).await;
+            relay::dial_through(&local, &relays, target, channel).await
+        });
+    }
+
+    fn note_connected(&self, relay: Option<NodeId>) {
+        let result = if relay.is_some() { "relayed" } else { "ok" };
+        counter!("ringkv_peer_connects_total", "result" => result).increment(1);
+        match relay {
+            Some(relay) => self.troubles.note_relay(self.node, relay),
+            None => self.troubles.clear(self.node),
+        }
+        self.relay.send_replace(relay);
+    }
+
     /// Tells of the end of a connection.
-    pub fn lost(&self, node: NodeId, channel: &'static str, error: Option<FrameError>) {
+    pub fn lost(&self, channel: &'static str, error: &FrameError) {
         counter!("ringkv_peer_connections_lost_total", "channel" => channel).increment(1);
-        let Some(error) = error else { return };
-        let node = self.local.view().name_of(node);
+        let node = self.local.view().name_of(self.node);
         let is_ordinary = matches!(error, FrameError::Io(_) | FrameError::Truncated);
         if is_ordinary || !self.breaches.failed(channel, &error.to_string()) {
             tracing::debug!(%node, channel, %error, "connection ended");
@@ -123,4 +163,25 @@ impl Link {
             tracing::warn!(%node, channel, "node violated the peer protocol: {error}");
         }
     }
+}
+
+/// Dials an address that the peer has named, and then the one that the directory gives it now.
+async fn dial_directly(
+    local: &LocalNode,
+    node: NodeId,
+    channel: Channel,
+) -> Result<Greeted, ConnectError> {
+    let address =
+        local.view().with(|view| Some(view?.node(node)?.registration.peer_address.clone()));
+    let claimed = local.claimed_address(node).filter(|it| Some(it) != address.as_ref());
+    let mut dialled = Err(ConnectError::UnknownNode { node });
+    for address in [claimed, address].into_iter().flatten() {
+        dialled = dial(local, &address, Some(node), channel).await;
+        match dialled {
+            Ok(_) => break,
+            Err(ConnectError::Silent { .. }) => local.admissions().note_silence(node, &address),
+            Err(_) => {}
+        }
+    }
+    dialled
 }

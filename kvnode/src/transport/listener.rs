@@ -29,6 +29,7 @@ use super::hello::{
     Channel, GREETING_TIMEOUT, Hello, HelloAnswer, HelloRefusal, check_name, greeting_of, judge,
     parse_greeting,
 };
+use super::relay::Relays;
 use super::slots::Slots;
 use super::socket;
 use crate::identity::local::LocalNode;
@@ -139,7 +140,8 @@ impl Closed {
 async fn accept(socket: TcpListener, local: LocalNode, service: Arc<dyn PeerService>) {
     let mut connections = JoinSet::new();
     let mut addresses = HashMap::new();
-    let mut places = Slots::new(getrlimit(Resource::Nofile).current);
+    let descriptors = getrlimit(Resource::Nofile).current;
+    let (mut places, relays) = (Slots::new(descriptors), Relays::new(descriptors));
     let mut complaints = Complaints::default();
     let accepts = LogOnce::default();
     let (greetings, mut greeted) = mpsc::unbounded_channel();
@@ -170,6 +172,7 @@ async fn accept(socket: TcpListener, local: LocalNode, service: Arc<dyn PeerServ
                         local: local.clone(),
                         service: service.clone(),
                         greetings: greetings.clone(),
+                        relays: relays.clone(),
                     };
                     let connection = connections.spawn(connection.serve(stream));
                     addresses.insert(connection.id(), from);
@@ -221,6 +224,7 @@ struct Connection {
     service: Arc<dyn PeerService>,
     /// Tells who has greeted.
     greetings: mpsc::UnboundedSender<(Id, NodeId)>,
+    relays: Relays,
 }
 
 /// The other end of a connection, as it greeted.
@@ -281,6 +285,16 @@ impl Connection {
         let level = sender.level.max(first.sender.level);
         let mut wire = Wire { node: first.sender.node, name, level, reader, writer };
         let mut pass = wire.meet(&self.local, false).await?;
+        if let Channel::Relay(target) = hello.channel {
+            // In a task of its own, so that it takes none of the node's slots. It ends with the listener.
+            tokio::spawn(async move {
+                tokio::select! {
+                    () = self.greetings.closed() => {}
+                    () = self.relays.serve(self.local, wire, pass, target) => {}
+                }
+            });
+            return Ok(());
+        }
         let Wire { name, mut reader, mut writer, .. } = wire;
         self.local.note_address(first.sender.node, &peer_address);
         self.local.note_greeting(first.sender.node);
@@ -292,6 +306,7 @@ impl Connection {
                 // The writer is kept: to let it go would end the connection.
                 Channel::Messages => self.take_messages(&mut reader, &remote).await,
                 Channel::Requests => self.take_requests(&mut reader, &mut writer, &remote).await,
+                Channel::Relay(_) => unreachable!("it was handed to a relay above"),
             }
         };
         let ended = tokio::select! {

@@ -5,6 +5,7 @@
 //! * Nothing passes before both ends have said who they are and found that they belong together. Where nodes have
 //!   credentials, they have proven it.
 //! * From feature level 8, connections to two incarnations of a node are never open at once.
+//! * A relayed connection is authenticated and admitted end to end, like a direct one.
 //! * Every queue is bounded in number and in bytes. Messages are dropped when theirs is full,
 //!   requests refused.
 //! * A request reported as not sent was not: no byte of it was handed to the socket.
@@ -20,9 +21,11 @@ mod link;
 mod listener;
 mod outbox;
 mod peers;
+mod relay;
 mod scan;
 mod slots;
 mod socket;
+mod troubles;
 
 pub use answers::Answerer;
 pub use calls::{CallError, NotSent};

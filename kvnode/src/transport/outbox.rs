@@ -9,7 +9,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use kvcore::Level;
 use kvcore::message::PeerMessage;
 use metrics::{Counter, Histogram, counter, histogram};
-use placement::NodeId;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
@@ -76,12 +75,15 @@ impl Outbox {
 
 impl OutboxTask {
     /// Connects and sends until the outbox is gone.
-    pub async fn run(mut self, node: NodeId, mut link: Link) {
+    pub async fn run(mut self, mut link: Link) {
         while !self.batches.is_closed() {
-            match link.connect(node, Channel::Messages).await {
+            match link.connect(Channel::Messages).await {
                 Ok(connection) => {
-                    let ended = self.drive(&link, connection).await;
-                    link.lost(node, "messages", ended.err());
+                    let mut next = Ok(Some(connection));
+                    while let Ok(Some(connection)) = next {
+                        next = self.drive(&link, connection).await;
+                    }
+                    next.err().inspect(|error| link.lost("messages", error));
                 }
                 Err(pause) => {
                     // What waited for a peer that is away says nothing new when it is back.
@@ -92,8 +94,14 @@ impl OutboxTask {
         }
     }
 
-    async fn drive(&mut self, link: &Link, connection: Greeted) -> Result<(), FrameError> {
-        let Greeted { wire, mut pass } = connection;
+    /// Uses a connection until it ends, or a better one takes its place, which is returned.
+    async fn drive(
+        &mut self,
+        link: &Link,
+        connection: Greeted,
+    ) -> Result<Option<Greeted>, FrameError> {
+        let Greeted { wire, mut pass, relay } = connection;
+        let mut outdated = Box::pin(link.outdated(relay, Channel::Messages));
         let has_met = wire.has_meeting();
         let Wire { mut reader, mut writer, .. } = wire;
         let mut buffer = Vec::new();
@@ -104,8 +112,9 @@ impl OutboxTask {
                 () = pass.revoked() => return Err(FrameError::Truncated),
                 // Nothing comes back on this connection but its end.
                 ended = reader.next() => return ended.and(Err(FrameError::Truncated)),
+                next = &mut outdated => return Ok(next),
                 count = self.batches.recv_many(&mut batches, BATCHES_MAX) => if count == 0 {
-                    return Ok(());
+                    return Ok(None);
                 }
             }
             let bytes: usize = batches.iter().flatten().map(message_size).sum();
@@ -132,7 +141,7 @@ impl OutboxTask {
             }
             if !has_met && sender.level >= Level::EIGHTH {
                 // The upgrade is finished: the next connection records both incarnations.
-                return Ok(());
+                return Ok(None);
             }
         }
     }

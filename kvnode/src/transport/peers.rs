@@ -20,8 +20,9 @@ use super::body::{append_request, parse_answers};
 use super::calls::{CallError, Calls, NotSent, calls};
 use super::frame::{FrameError, FrameKind, Sender, append_frame};
 use super::hello::{Channel, ConnectError, Greeted, dial};
-use super::link::{Link, Troubles};
+use super::link::Link;
 use super::outbox::{Outbox, outbox};
+use super::troubles::Troubles;
 use crate::identity::local::LocalNode;
 use crate::rpc::messages::{PeerAnswer, PeerRequest};
 
@@ -189,6 +190,12 @@ impl Peers {
         self.shared.troubles.list()
     }
 
+    /// The peers that are reached only through another node, each with that relay.
+    #[must_use]
+    pub fn relayed(&self) -> BTreeMap<NodeId, NodeId> {
+        self.shared.troubles.relayed()
+    }
+
     /// Every peer that was dialled, and for how long that has been failing; zero if it works.
     #[must_use]
     pub fn failing_for(&self) -> BTreeMap<NodeId, Duration> {
@@ -221,12 +228,12 @@ impl Peers {
             return Some(Arc::clone(peer));
         }
         peers.retain(|known, _| view.node(*known).is_some());
-        let link = || Link::new(shared.local.clone(), node, shared.troubles.clone());
+        let [for_messages, for_requests] = Link::pair(&shared.local, node, &shared.troubles);
         let (outbox, outbox_task) = outbox();
         let (calls, calls_task) = calls();
         let tasks = [
-            shared.runtime.spawn(outbox_task.run(node, link())).abort_handle(),
-            shared.runtime.spawn(calls_task.run(node, link())).abort_handle(),
+            shared.runtime.spawn(outbox_task.run(for_messages)).abort_handle(),
+            shared.runtime.spawn(calls_task.run(for_requests)).abort_handle(),
         ];
         let peer = Arc::new(Peer { outbox, calls, tasks });
         peers.insert(node, Arc::clone(&peer));

@@ -97,7 +97,7 @@ fn every_cause_is_explained_with_the_command_that_helps() {
         subject.stage = stage;
         let name = |id: placement::NodeId| format!("n{}", id.as_u128());
         let plan = plan_of(vec![subject]);
-        let told = why(&plan, &plan.moves[0], 1 << 20, name);
+        let told = why(&plan, &plan.moves[0], 1 << 20, name, |_| true);
         let command = told.command.as_deref().unwrap_or("-");
         writeln!(text, "{}\n  {}\n  {command}", plan.moves[0].stage.name(), told.reason).unwrap();
     }

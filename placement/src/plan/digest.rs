@@ -25,6 +25,7 @@ fn put_change(bytes: &mut Vec<u8>, change: &Change) {
         Change::Replace { .. } => 3,
         Change::Reweight { .. } => 4,
         Change::ReplaceLost { .. } => 5,
+        Change::Rezone { .. } => 6,
     };
     bytes.push(kind);
     for node in change.nodes() {

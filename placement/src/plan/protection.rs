@@ -1,7 +1,8 @@
 //! What a plan may not make worse: the copies, the zones and the majorities of each partition.
 //!
 //! What is achieved now counts, not what was planned: copies on nodes that are removed as dead are
-//! lost already, so that a repair is never refused for a loss that it did not cause.
+//! lost already, so that a repair is never refused for a loss that it did not cause. A node that changes its zone
+//! has moved already, too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,8 +36,8 @@ pub fn check_protection(
         .partition_bits()
         .partitions()
         .map(|partition| {
-            let now = Protection::of(base, partition, |node| !dead.contains(&node));
-            (partition, now, Protection::of(target, partition, |_| true))
+            let now = Protection::of(base, target, partition, |node| !dead.contains(&node));
+            (partition, now, Protection::of(target, target, partition, |_| true))
         })
         .collect();
     let where_lower = |is_lower: fn(&Protection, &Protection) -> bool| {
@@ -75,11 +76,17 @@ struct Protection {
 }
 
 impl Protection {
-    /// Of the copies on the nodes that count.
-    fn of(ring: &Ring, partition: PartitionId, counts: impl Fn(NodeId) -> bool) -> Self {
+    /// Of the copies on the nodes that count, in the zones that the `newest` ring has for them.
+    fn of<'a>(
+        ring: &'a Ring,
+        newest: &'a Ring,
+        partition: PartitionId,
+        counts: impl Fn(NodeId) -> bool,
+    ) -> Self {
         let mut copies_in_zone: BTreeMap<&Zone, usize> = BTreeMap::new();
         for node in ring.owners(partition).iter().map(|index| ring.node(*index)) {
             if counts(node.id) {
+                let node = newest.snapshot().topology().get(node.id).unwrap_or(node);
                 *copies_in_zone.entry(&node.zone).or_default() += 1;
             }
         }

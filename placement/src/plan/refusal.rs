@@ -50,19 +50,6 @@ pub enum PlanRefusal {
         /// The node with that name.
         holder: NodeId,
     },
-    /// A node would be replaced by one of another zone, which could not take its tokens.
-    #[error(
-        "node {old} is in zone {old_zone} and cannot be replaced by a node in zone {new_zone}: \
-         use `kvctl join` and `kvctl drain` instead"
-    )]
-    ZoneDiffers {
-        /// The node that is to leave.
-        old: NodeId,
-        /// Its zone.
-        old_zone: Zone,
-        /// The zone of the node that is to take its place.
-        new_zone: Zone,
-    },
     /// Nobody would be left to own the data.
     #[error("no node would be left in the ring")]
     NoNodesLeft,
@@ -113,7 +100,6 @@ impl PlanRefusal {
             Self::UnknownNode { .. } => "unknown-node",
             Self::AlreadyMember { .. } => "already-member",
             Self::NameTaken { .. } => "name-taken",
-            Self::ZoneDiffers { .. } => "zone-differs",
             Self::NoNodesLeft => "no-nodes-left",
             Self::Redundancy { .. } => "redundancy",
             Self::ZoneCover { .. } => "zone-cover",

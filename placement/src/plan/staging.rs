@@ -47,15 +47,8 @@ pub(super) fn stage(base: &RingSnapshot, changes: &[Change]) -> Result<Staged, P
                 removed.insert(*node);
             }
             Change::Replace { old, new } | Change::ReplaceLost { old, new } => {
-                let leaving = take(&mut nodes, *old)?;
+                take(&mut nodes, *old)?;
                 check_is_new(members, new)?;
-                if new.zone != leaving.zone {
-                    return Err(PlanRefusal::ZoneDiffers {
-                        old: *old,
-                        old_zone: leaving.zone,
-                        new_zone: new.zone.clone(),
-                    });
-                }
                 nodes.insert(new.id, activated(new));
                 replacements.insert(*old, new.id);
                 removed.extend(change.lost());
@@ -63,6 +56,10 @@ pub(super) fn stage(base: &RingSnapshot, changes: &[Change]) -> Result<Staged, P
             Change::Reweight { node, weight } => {
                 let member = nodes.get_mut(node).ok_or(PlanRefusal::UnknownNode { node: *node })?;
                 member.weight = *weight;
+            }
+            Change::Rezone { node, zone } => {
+                let member = nodes.get_mut(node).ok_or(PlanRefusal::UnknownNode { node: *node })?;
+                member.zone = zone.clone();
             }
         }
     }
@@ -111,7 +108,10 @@ fn check_names(members: &Topology, changes: &[Change]) -> Result<(), PlanRefusal
         let (new, replaced) = match change {
             Change::Join(new) => (new, None),
             Change::Replace { old, new } | Change::ReplaceLost { old, new } => (new, Some(*old)),
-            Change::Drain(_) | Change::Remove(_) | Change::Reweight { .. } => continue,
+            Change::Drain(_)
+            | Change::Remove(_)
+            | Change::Reweight { .. }
+            | Change::Rezone { .. } => continue,
         };
         let holder = holders.insert(&new.name, new.id);
         if let Some(holder) = holder.filter(|holder| Some(*holder) != replaced) {

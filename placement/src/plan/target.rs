@@ -26,13 +26,13 @@ pub(super) fn snapshot(
 }
 
 /// The ring in force, with each replacement in the place of whom it replaces: with the same tokens
-/// and, so far, the same weight.
+/// and, so far, the same weight and zone.
 fn inherit(base: &RingSnapshot, staged: &Staged) -> Result<RingSnapshot, PlanRefusal> {
     let heir = |node: NodeId| staged.replacements.get(&node).copied().unwrap_or(node);
     let spec_of = |node: &NodeSpec| match staged.replacements.get(&node.id) {
         Some(new) => {
             let new = staged.topology.get(*new).expect("replacements are members");
-            NodeSpec { weight: node.weight, ..new.clone() }
+            NodeSpec { weight: node.weight, zone: node.zone.clone(), ..new.clone() }
         }
         None => node.clone(),
     };

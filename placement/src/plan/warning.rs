@@ -105,8 +105,8 @@ impl fmt::Display for PlanWarning {
             Self::NoSpareNode { nodes } => {
                 write!(
                     f,
-                    "each of the {nodes} nodes holds a replica of every partition: if one fails, \
-                     there is no other node on which to rebuild its replicas"
+                    "each of the {nodes} nodes in the ring holds a replica of every partition. If one \
+                     fails, its replicas cannot be rebuilt until another node joins the ring"
                 )
             }
             Self::OneZone { zone } => {

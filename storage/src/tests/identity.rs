@@ -84,11 +84,11 @@ fn a_directory_of_something_else_is_refused() {
 fn a_directory_of_a_newer_feature_level_is_refused_by_number() {
     let fixture = Fixture::new();
     let copy = fixture.crash();
-    fs::write(copy.path().join("FORMAT"), "ringkv data directory, format 9\n").unwrap();
+    fs::write(copy.path().join("FORMAT"), "ringkv data directory, format 99\n").unwrap();
     let error = try_open(copy.path()).unwrap_err();
     assert!(matches!(error, OpenError::NewerLevel { .. }), "{error}");
     let text = crate::error::chain(&error);
-    assert!(text.contains("newer version") && text.contains("feature level 9"), "{text}");
+    assert!(text.contains("newer version") && text.contains("feature level 99"), "{text}");
 }
 
 #[test]
@@ -108,12 +108,12 @@ fn a_directory_is_marked_before_it_holds_a_state_that_older_programs_do_not_know
 fn a_newer_value_is_refused_by_name() {
     let fixture = Fixture::with_replica(1);
     let mut newer = codec::encode(&replica_record(1));
-    newer[0] = 9;
+    newer[0] = 99;
     let meta = fixture.database.family(Family::Meta);
     fixture.database.inner.db.put_cf(meta, keys::replica(group()), newer).unwrap();
     let error = try_open(fixture.crash().path()).unwrap_err();
     let text = crate::error::chain(&error);
-    assert!(text.contains("newer version") && text.contains("feature level 9"), "{text}");
+    assert!(text.contains("newer version") && text.contains("feature level 99"), "{text}");
 }
 
 #[test]

@@ -253,7 +253,7 @@ impl Oracle {
         if normal {
             let payload = EntryPayload::decode(&entry.data).map_err(malformed)?;
             let known = self.groups.get_mut(&group).expect("groups are founded");
-            known.state.advance_clock(payload.clock_ms);
+            known.state.take_stamp(payload.stamp());
             for command in payload.commands.into_iter().flat_map(one_by_one) {
                 let key = command.key().cloned();
                 let known = self.groups.get_mut(&group).expect("groups are founded");

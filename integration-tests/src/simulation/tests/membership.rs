@@ -1,11 +1,12 @@
 //! Stories of membership: replicas that come, vote, go and are held to nothing they were.
 
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, SettingsChange, rollback_order};
+use kvcore::decisions::links;
 use kvcore::faults::Hold;
 use kvcore::group::Role;
 use kvcore::message::PeerMessage;
 use kvcore::partition::{Command, Condition, WriteOutcome};
-use kvcore::{Event, Level, Reply, Term};
+use kvcore::{Event, GroupId, Level, Reply, Term};
 use migration::Step;
 use placement::Change;
 use raft::eraftpb::{Message, MessageType};
@@ -158,6 +159,39 @@ fn a_plan_that_met_a_damaged_copy_goes_on_when_the_copy_is_replaced() {
         stage.await_end(plan);
         stage.ends_well();
     }
+}
+
+#[test]
+fn a_plan_goes_on_when_a_digest_cannot_be_read_before_publication() {
+    for damaged in [3, 0, 1, 2] {
+        let mut stage = Stage::of(3, 1);
+        stage.write(stage.leader(), "k", "v");
+        stage.hold(Some(Hold::At(Step::CatchingUp)));
+        let plan = stage.plan(&[stage.replace(stage.followers()[0], 3)]);
+        stage.until("the learner to catch up", |world| stored(world, 3, "k").is_some());
+        assert!(stage.world.nodes[damaged].disk.damage(PARTITION));
+        stage.hold(None);
+        stage.await_step(Step::Serving);
+        assert!(!stage.world.nodes[3].disk.is_damaged(PARTITION));
+        stage.end_grace(plan);
+        stage.ends_well();
+    }
+}
+
+#[test]
+fn a_node_that_is_cut_from_the_leader_of_group_0_alone_has_a_witness() {
+    let mut stage = Stage::of(3, 0);
+    let leader = stage.world.leader(GroupId::CLUSTER).expect("it has one");
+    let (cut, third) = (stage.id((leader + 1) % 3), stage.id((leader + 2) % 3));
+    stage.world.network.cut(leader, (leader + 1) % 3, FOR_EVER);
+    stage.world.network.cut((leader + 1) % 3, leader, FOR_EVER);
+    stage.run(15 * SECONDS);
+    assert!(stage.cluster().is_down(cut));
+    assert_eq!(links::witness(&stage.world.reports(), cut), Some(third));
+    stage.world.kill((leader + 1) % 3, 5 * SECONDS);
+    stage.run(2 * SECONDS);
+    assert_eq!(links::witness(&stage.world.reports(), cut), None);
+    stage.ends_well();
 }
 
 #[test]

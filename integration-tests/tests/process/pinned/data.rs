@@ -19,8 +19,8 @@ use serde::Deserialize;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use super::clock::{Clock, now_ms};
 use super::unpack;
+use crate::clock::{Clock, now_ms};
 use crate::offline_backup::{backup, restored};
 
 /// After this long the fixture's short-lived keys (10 minutes) have expired, but its watch (15 minutes) has not.
@@ -196,7 +196,8 @@ fn single_node() -> ClusterOptions {
     ClusterOptions { nodes: 1, partitions: 4, ..ClusterOptions::default() }
 }
 
-/// Starts all nodes with their clocks set to a time.
+/// Starts all nodes with their clocks set to a time. Idempotency keys last a day at most, and the events of a watch 15
+/// minutes, so a fixture shows that they survive an upgrade only at the time when it was written.
 async fn start_at(cluster: &mut Cluster, clock: &Clock, unix_ms: u64) -> anyhow::Result<()> {
     let environment = clock.environment(unix_ms)?;
     for node in 0..cluster.nodes().len() {

@@ -184,7 +184,7 @@ impl<R> Replica<R> {
         let log = self.raft.log();
         self.raft.gate.note_applied(log.progress.applied.index, log.record.generation);
         self.raft.gate.note_learner(log.record.configuration.learners.contains(&self.raft.id));
-        self.raft.gate.note_applied_clock(log.progress.state.clock_ms);
+        self.raft.gate.note_applied_clock(&log.progress.state);
         self.freshness.show_complete(&self.raft);
     }
 }

@@ -67,8 +67,9 @@ impl<R> Replica<R> {
     pub fn step_raft(&mut self, message: Message, turn: &mut Turn<'_, R>) {
         let sender = message.from;
         if self.raft.is_leader() && self.raft.configuration().contains(ReplicaId(sender)) {
-            self.raft.note_heard(ReplicaId(sender), turn.now);
+            self.raft.note_heard(ReplicaId(sender), turn);
         }
+        self.reads.note_response(&message);
         let from_leader = matches!(
             message.get_msg_type(),
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
@@ -83,7 +84,7 @@ impl<R> Replica<R> {
         throttle::step_sparing(&mut self.raft, message, turn);
         if from_leader && self.raft.raw.raft.term == term && self.raft.raw.raft.leader_id == sender
         {
-            self.leadership.heard_from_leader(turn.now);
+            self.leadership.heard_from_leader(turn);
             self.is_log_proven |= follows
                 .is_some_and(|(index, term)| self.raft.raw.raft.raft_log.match_term(index, term));
         }

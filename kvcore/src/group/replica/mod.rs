@@ -87,7 +87,7 @@ impl<R> Replica<R> {
             incoming: Incoming::new(boot.generation_max.max(boot.record.generation)),
             raft: RaftGroup::new(boot, gate, origin),
             machine: StateMachine::new(machine),
-            leadership: Leadership::new(now, rank),
+            leadership: Leadership::new(now, rank, origin.settings),
             offers: Offers::default(),
             transfers: Transfers::default(),
             proposer: Proposer::default(),

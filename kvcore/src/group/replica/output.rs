@@ -81,6 +81,7 @@ impl<R> Replica<R> {
             return;
         }
         self.freshness.stamp(&mut message, self.raft.raw.raft.raft_log.last_index(), turn.now);
+        self.leadership.stamp(&mut message, turn);
         let receiver = ReplicaId(message.to);
         let Some(to) = self.raft.node_of(receiver) else { return };
         if message.get_msg_type() == MessageType::MsgAppend {

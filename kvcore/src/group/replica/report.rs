@@ -14,6 +14,11 @@ use crate::message::CopyFailure;
 use crate::time::Time;
 
 impl<R> Replica<R> {
+    /// Whether it may vote, and has not caught up since the node started.
+    pub fn is_catching_up(&self) -> bool {
+        self.raft.gate.is_catching_up()
+    }
+
     pub fn summary(&self) -> GroupSummary {
         let log = self.raft.log();
         let role = match self.raft.raw.raft.state {
@@ -77,7 +82,9 @@ impl<R> Replica<R> {
         Follower {
             member,
             matched: LogIndex(matched),
-            active: self.raft.is_heard(member.replica, now) && is_fit(member.node),
+            active: self.raft.is_heard(member.replica, now)
+                && is_fit(member.node)
+                && !self.raft.lacks_much(member.replica),
             copying: progress.is_some_and(|it| it.state == ProgressState::Snapshot),
             copy: self.copy_at(member.replica, now),
         }

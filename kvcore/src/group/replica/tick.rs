@@ -26,7 +26,8 @@ impl<R> Replica<R> {
 
     /// One tick of raft-rs's clock.
     pub fn tick(&mut self, turn: &mut Turn<'_, R>) {
-        if self.raft.is_set_aside() {
+        // An election does not time out while this replica's own vote waits for the disk.
+        if self.raft.is_set_aside() || (self.vote_sync.is_some() && !self.raft.is_leader()) {
             return;
         }
         if self.tick_at_rest(turn) {
@@ -50,12 +51,12 @@ impl<R> Replica<R> {
         }
         self.raft.raw.tick();
         self.freshness.note_led(&self.raft, turn.now);
-        self.leadership.end_overdue_transfer(&mut self.raft, turn);
     }
 
     /// What is due from time to time but for the ticks of raft-rs. Returns whether the group wants a turn.
     pub fn look_after(&mut self, turn: &mut Turn<'_, R>) -> bool {
         self.raft.request_snapshot_if_damaged();
+        self.leadership.end_overdue_transfer(&mut self.raft, turn);
         self.prefix.tick(turn.now);
         self.incoming.tick(&self.raft, turn);
         self.transfers.tick(&mut self.raft, &mut self.offers, turn);
@@ -63,6 +64,7 @@ impl<R> Replica<R> {
         self.offers.tick(&mut self.raft, &wanted, turn);
         self.verifier.tick(&self.raft, turn);
         self.proposer.propose_truncation(&self.raft, &self.transfers, turn);
+        self.proposer.propose_time(&self.raft, turn);
         self.retention.tick(&self.raft, &mut self.proposer, turn);
         self.raft.show_clock(turn);
         self.is_stirred = self.wants_turn();
@@ -133,7 +135,7 @@ impl<R> Replica<R> {
         &mut self,
         heartbeat: &GroupHeartbeat,
         sent: Time,
-        now: Time,
+        turn: &Turn<'_, R>,
     ) -> Option<GroupHeartbeat> {
         let inner = &mut self.raft.raw.raft;
         let (term, from) = (heartbeat.term, heartbeat.from);
@@ -148,15 +150,20 @@ impl<R> Replica<R> {
             return None;
         }
         inner.election_elapsed = 0;
-        self.leadership.heard_from_leader(now);
-        self.freshness.note_beat(&self.raft, &Beat::of_heartbeat(heartbeat, sent), now);
+        self.leadership.heard_from_leader(turn);
+        self.freshness.note_beat(&self.raft, &Beat::of_heartbeat(heartbeat, sent), turn.now);
         self.freshness.show_complete(&self.raft);
         let (to, from) = (from, self.raft.id);
         Some(GroupHeartbeat { from, to, returned: sent, ..*heartbeat })
     }
 
     /// Takes the answer to a heartbeat. Returns whether that is all; else raft-rs has to see it.
-    pub fn heartbeat_answer(&mut self, answer: &GroupHeartbeat, sent: Time, now: Time) -> bool {
+    pub fn heartbeat_answer(
+        &mut self,
+        answer: &GroupHeartbeat,
+        sent: Time,
+        turn: &Turn<'_, R>,
+    ) -> bool {
         let inner = &mut self.raft.raw.raft;
         let last = inner.raft_log.last_index();
         let is_expected = answer.to == self.raft.id
@@ -173,8 +180,8 @@ impl<R> Replica<R> {
         progress.update_committed(answer.commit.get());
         progress.recent_active = true;
         progress.resume();
-        self.raft.note_heard(answer.from, now);
-        self.freshness.note_beat(&self.raft, &Beat::of_answer(answer, sent), now);
+        self.raft.note_heard(answer.from, turn);
+        self.freshness.note_beat(&self.raft, &Beat::of_answer(answer, sent), turn.now);
         true
     }
 }

@@ -124,7 +124,7 @@ impl Incoming {
         };
         // Taking a snapshot may last longer than a leader: hearing of it is a sign of life.
         if inner.term == message.term && inner.leader_id == message.from {
-            leadership.heard_from_leader(turn.now);
+            leadership.heard_from_leader(turn);
         }
         if let Some(incoming) = &mut self.current {
             if incoming.manifest == manifest {

@@ -73,7 +73,7 @@ impl Offers {
     /// find a new leader, and a build for nothing costs as much as one that is needed.
     fn has_listened<R>(&self, turn: &Turn<'_, R>) -> bool {
         self.leads_since
-            .is_some_and(|since| turn.now.since(since) >= turn.settings.tick * LISTEN_TICKS)
+            .is_some_and(|since| turn.now.since(since) >= turn.settings.raft_tick() * LISTEN_TICKS)
     }
 }
 
@@ -209,7 +209,7 @@ impl Offers {
             return;
         }
         let now = turn.now;
-        let unused = turn.settings.snapshot_stall * OFFER_STALLS_MAX;
+        let unused = turn.settings.scaled(turn.settings.snapshot_stall) * OFFER_STALLS_MAX;
         for &index in wanted {
             self.note_used(index, now);
         }

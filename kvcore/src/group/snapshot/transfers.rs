@@ -354,7 +354,10 @@ impl Transfers {
             Phase::Taking if copy.index < truncated => {
                 return Some(CopyFailure::FellOffTheLog { kept_bytes: copy.log_bytes_max });
             }
-            Phase::Taking if turn.now.since(copy.heard) >= turn.settings.snapshot_stall => {
+            Phase::Taking
+                if turn.now.since(copy.heard)
+                    >= turn.settings.scaled(turn.settings.snapshot_stall) =>
+            {
                 return Some(CopyFailure::Stalled);
             }
             Phase::Taking => {}

@@ -55,6 +55,13 @@ impl<R> Control<R> {
         }
     }
 
+    /// This node's wall clock was read. The others hear of a step with the next tick.
+    pub fn read_clock(&mut self, unix_ms: u64, turn: &mut Turn<'_, R>) {
+        if turn.clocks.read(unix_ms, turn.now) {
+            self.next_heartbeat = turn.now;
+        }
+    }
+
     /// Whether heartbeats are due. The others hear immediately that group 0 has moved on.
     pub fn is_heartbeat_due(&self, now: Time) -> bool {
         let Some(view) = &self.host.view else { return false };
@@ -80,7 +87,7 @@ impl<R> Control<R> {
             is_voteless: view.level >= Level::EIGHTH
                 && self.group0().is_some_and(|it| !it.summary().remnant().can_vote()),
         };
-        self.host.peers.note(self.host.node, heartbeat, turn.now);
+        self.host.peers.note(self.host.node, heartbeat, turn);
         for &to in view.nodes.keys().filter(|&&node| node != self.host.node) {
             let clock = match tells_more {
                 true => turn.clocks.sample_for(to, turn.now),
@@ -98,13 +105,14 @@ impl<R> Control<R> {
             return;
         }
         let settings = HealthSettings {
-            interval: turn.settings.node_heartbeat,
+            interval: turn.settings.scaled(turn.settings.node_heartbeat),
             suspect_misses: turn.settings.suspect_misses,
             down_misses: turn.settings.down_misses,
         };
         let node = self.host.node;
         let Some(view) = self.host.view.clone() else { return };
         let health = self.health.get_or_insert_with(|| HealthMonitor::new(settings));
+        health.settings = settings;
         health.beat(node, disk_ok, turn.now);
         let recorded = view.nodes.iter().map(|(id, record)| (*id, record.health));
         let changes = health.judge(recorded, turn.now);

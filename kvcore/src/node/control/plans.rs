@@ -182,7 +182,7 @@ impl<R> Review<'_, R> {
     }
 
     fn fresh_report(&self, partition: PartitionId, turn: &Turn<'_, R>) -> Option<&Observed> {
-        let within = turn.settings.node_heartbeat * FRESH_HEARTBEATS;
+        let within = turn.settings.scaled(turn.settings.node_heartbeat) * FRESH_HEARTBEATS;
         self.plans.fresh(partition, turn.now, within).map(|report| &report.observed)
     }
 

@@ -40,12 +40,14 @@ impl<R> Host<R> {
             if !replica.raft.is_leader() || replica.leadership.is_transferring() {
                 continue;
             }
-            let fit = |id: ReplicaId| {
-                replica.raft.node_of(id).is_some_and(|node| self.peers.is_fit(node, turn.now))
+            // Where all disks are slow, leaderships would go round and round.
+            let is_better = |node| {
+                self.is_handing_over
+                    || !(turn.is_disk_stalled && self.peers.has_stalled(node, turn.now))
             };
-            let may_lead = |id: ReplicaId| {
-                replica.raft.node_of(id).is_some_and(|node| self.may_lead(node, turn.now))
-            };
+            let node_of = |id| replica.raft.node_of(id).filter(|node| is_better(*node));
+            let fit = |id| node_of(id).is_some_and(|node| self.peers.is_fit(node, turn.now));
+            let may_lead = |id| node_of(id).is_some_and(|node| self.may_lead(node, turn.now));
             let outside = !replica.raft.configuration().is_staying_voter(replica.raft.id)
                 && !replica.raft.configuration().is_joint();
             if leave_all
@@ -95,7 +97,9 @@ impl<R> Host<R> {
             && replica.leadership.settled(turn.now, turn.settings)
             && replica.raft.configuration().is_staying_voter(primary.replica)
             && replica.raft.is_caught_up(primary.replica)
-            && self.may_lead(primary.node, turn.now);
+            && self.may_lead(primary.node, turn.now)
+            && !(self.peers.has_stalled(primary.node, turn.now)
+                && self.peers.has_stalled(self.node, turn.now));
         wanted.then_some(primary.replica)
     }
 

@@ -83,7 +83,7 @@ impl<R> Host<R> {
             node,
             replicas: Replicas::default(),
             view: boot.view.clone(),
-            peers: Peers::new(origin.settings),
+            peers: Peers::default(),
             hold: None,
             scope,
             desired: DesiredReplicas::default(),
@@ -142,7 +142,7 @@ impl<R> Host<R> {
                 }
             }
             Change::Heartbeat(node, heartbeat) => {
-                self.peers.note(node, heartbeat, turn.now);
+                self.peers.note(node, heartbeat, turn);
                 if heartbeat.room < self.peers.rooms.of(node) {
                     // Transfers to it that did not fit need not wait for their next attempt.
                     self.retry_transfers(turn.now);
@@ -232,7 +232,7 @@ impl<R> Host<R> {
     ) -> Option<GroupHeartbeat> {
         let replica = self.replicas.get_mut(heartbeat.group)?;
         let is_theirs = replica.raft.may_speak_for(from, heartbeat.from);
-        let answer = is_theirs.then(|| replica.heartbeat(&heartbeat, sent, turn.now)).flatten();
+        let answer = is_theirs.then(|| replica.heartbeat(&heartbeat, sent, turn)).flatten();
         if answer.is_none() {
             replica.step(from, heartbeat.request(sent), turn);
             self.dirty.insert(heartbeat.group);
@@ -249,13 +249,13 @@ impl<R> Host<R> {
     ) {
         let Some(replica) = self.replicas.get_mut(answer.group) else { return };
         let is_theirs = replica.raft.may_speak_for(from, answer.from);
-        if !is_theirs || !replica.heartbeat_answer(&answer, sent, turn.now) {
+        if !is_theirs || !replica.heartbeat_answer(&answer, sent, turn) {
             replica.step(from, answer.answer(sent), turn);
             self.dirty.insert(answer.group);
         }
     }
 
-    /// Advances the replicas by so many ticks, and looks after those that need it.
+    /// Advances the replicas by so many Raft ticks, and looks after those that need it.
     pub fn tick_replicas(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
         // A node that was evicted campaigns no more, and soon stops.
         let ticks = if self.is_barred(self.node) { 0 } else { ticks };

@@ -6,31 +6,32 @@ use std::time::Duration;
 use placement::NodeId;
 
 use crate::flow::Pace;
-use crate::group::Rooms;
+use crate::group::{Rooms, Turn};
 use crate::message::NodeHeartbeat;
-use crate::settings::Settings;
 use crate::time::Time;
 
-/// Heartbeat intervals after which a node is not given leaderships.
+/// Heartbeat intervals after which a node is not given leaderships. Scaled.
 const FRESH_INTERVALS: u32 = 3;
+/// For so long after its disk has stalled, a node is no better a leader than another whose disk stalls.
+const STALL_REMEMBERED: Duration = Duration::from_secs(10);
 
 /// The last heartbeat of each other node, and the free space on all disks.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(in crate::node) struct Peers {
+    /// Each with the time until which it is fresh.
     heard: BTreeMap<NodeId, (Time, NodeHeartbeat)>,
-    fresh_for: Duration,
+    stalled_at: BTreeMap<NodeId, Time>,
     pub rooms: Rooms,
 }
 
 impl Peers {
-    pub fn new(settings: &Settings) -> Self {
-        let fresh_for = settings.node_heartbeat * FRESH_INTERVALS;
-        Self { heard: BTreeMap::new(), fresh_for, rooms: Rooms::default() }
-    }
-
     /// Records a heartbeat; this node's own too.
-    pub fn note(&mut self, node: NodeId, heartbeat: NodeHeartbeat, now: Time) {
-        self.heard.insert(node, (now, heartbeat));
+    pub fn note<R>(&mut self, node: NodeId, heartbeat: NodeHeartbeat, turn: &Turn<'_, R>) {
+        let fresh_for = turn.settings.scaled(turn.settings.node_heartbeat) * FRESH_INTERVALS;
+        self.heard.insert(node, (turn.now + fresh_for, heartbeat));
+        if !heartbeat.disk_ok {
+            self.stalled_at.insert(node, turn.now);
+        }
     }
 
     /// The last heartbeat of a node.
@@ -40,8 +41,17 @@ impl Peers {
 
     /// Whether a node was heard lately and its disk is well: only such a node is given leaderships.
     pub fn is_fit(&self, node: NodeId, now: Time) -> bool {
-        let heard = self.heard.get(&node);
-        heard.is_some_and(|(at, heartbeat)| heartbeat.disk_ok && now.since(*at) < self.fresh_for)
+        self.heard.get(&node).is_some_and(|(until, heartbeat)| heartbeat.disk_ok && now < *until)
+    }
+
+    /// Whether a node has lately reported that its disk stalls.
+    pub fn has_stalled(&self, node: NodeId, now: Time) -> bool {
+        self.stalled_at.get(&node).is_some_and(|at| now.since(*at) < STALL_REMEMBERED)
+    }
+
+    /// The nodes that have.
+    pub fn stalled(&self, now: Time) -> impl Iterator<Item = NodeId> {
+        self.stalled_at.keys().copied().filter(move |node| self.has_stalled(*node, now))
     }
 
     /// Whether a node is behind with its writes.

@@ -76,23 +76,75 @@ fn a_new_leader_removes_what_expires_and_knows_what_was_written_before() {
     until_empty(&mut trio, &others);
 }
 
+const HOUR_MS: u64 = 3_600_000;
+
+/// All wall clocks are so far ahead for so many seconds.
+fn set_clocks(trio: &mut Trio, ahead_ms: u64, seconds: u64) {
+    for _ in 0..seconds {
+        let unix_ms = right_ms(trio) + ahead_ms;
+        (0..3).for_each(|number| trio.tell(number, Event::WallClock { unix_ms }));
+        trio.run_for(Duration::from_secs(1));
+    }
+}
+
+/// What a wall clock shows that was never set.
+fn right_ms(trio: &Trio) -> u64 {
+    trio.now.as_nanos() / 1_000_000 - 1000
+}
+
+/// A partition with a key that has expired while all clocks were an hour ahead, for long enough to count.
+fn after_clocks_were_ahead() -> (Trio, usize) {
+    let (mut trio, leader) = with_leader(0);
+    write(&mut trio, leader, put("0", 600_000, None));
+    set_clocks(&mut trio, HOUR_MS, 63);
+    until_empty(&mut trio, &[0, 1, 2]);
+    set_clocks(&mut trio, 0, 2);
+    (trio, leader)
+}
+
+#[test]
+fn a_short_leap_of_all_clocks_makes_nothing_expire_early_or_late() {
+    let (mut trio, leader) = with_leader(0);
+    write(&mut trio, leader, put("1", 60_000, None));
+    set_clocks(&mut trio, HOUR_MS, 3);
+    write(&mut trio, leader, put("0", 2000, None));
+    set_clocks(&mut trio, 0, 5);
+    assert_eq!(trio.value(leader, PARTITION, b"0"), None);
+    assert!(trio.value(leader, PARTITION, b"1").is_some());
+}
+
+#[test]
+fn a_partition_whose_time_is_ahead_runs_on_and_translates_absolute_times() {
+    let (mut trio, mut leader) = after_clocks_were_ahead();
+    for _ in ["the same leader", "a new one"] {
+        let at_ms = right_ms(&trio) + 8000;
+        let action =
+            Action::Put { value: "v".into(), content_type: None, lifetime: Lifetime::Until(at_ms) };
+        let until = Write { key: "1".into(), action, condition: Condition::Always, once: None };
+        write(&mut trio, leader, Command::Write(until));
+        write(&mut trio, leader, put("0", 2000, None));
+        trio.run_for(Duration::from_secs(5));
+        assert_eq!(trio.value(leader, PARTITION, b"0"), None);
+        let stored = trio.value(leader, PARTITION, b"1").expect("it has three seconds left");
+        assert_eq!(trio.gate(leader, group()).offset().show(stored).expires_at_ms, Some(at_ms));
+        trio.run_for(Duration::from_secs(6));
+        assert_eq!(trio.value(leader, PARTITION, b"1"), None);
+        trio.stop(leader);
+        let old =
+            std::mem::replace(&mut leader, trio.run_until("a leader", |it| it.leader(group())));
+        trio.boot_ms = right_ms(&trio);
+        trio.start(old);
+    }
+}
+
 #[test]
 fn after_most_clocks_were_ahead_writes_are_still_taken_once() {
-    let (mut trio, leader) = with_leader(0);
-    let hour_ms = 3_600_000;
-    let now_ms = trio.cluster_ms(leader);
-    let set = |trio: &mut Trio, unix_ms| {
-        (0..3).for_each(|number| trio.tell(number, Event::WallClock { unix_ms }));
-        (0..200).for_each(|_| trio.step());
-    };
-    set(&mut trio, now_ms + hour_ms);
-    write(&mut trio, leader, put("0", 60_000, None));
-    set(&mut trio, now_ms + 5000);
+    let (mut trio, leader) = after_clocks_were_ahead();
     let taken_ms = trio.cluster_ms(leader);
-    assert!(taken_ms < now_ms + hour_ms);
+    assert!(taken_ms < HOUR_MS);
     let once = Once { name: "w".to_owned(), place: 0, taken_ms, window_ms: 3000 };
     for is_repeat in [false, true] {
-        let settled = Settled::One(WriteResult::Put(Version(2)));
+        let settled = Settled::One(WriteResult::Put(Version(3)));
         let told = Reply::Written(WriteOutcome::Settled { settled, is_repeat });
         assert_eq!(write(&mut trio, leader, put("1", 60_000, Some(once.clone()))), told);
     }
@@ -129,9 +181,9 @@ fn a_new_leader_decides_no_condition_before_it_knows_the_time() {
     write(&mut trio, leader, put("0", 60_000, None));
     // The others wait a while for its clock.
     trio.stop((leader + 2) % 3);
+    trio.boot_ms = HOUR_MS;
     for number in [leader, (leader + 1) % 3] {
         trio.restart(number);
-        trio.tell(number, Event::WallClock { unix_ms: 3_600_000 });
     }
     let leader = trio.run_until("a leader", |trio| trio.leader(group()));
     let delete = Command::Delete { key: "0".into(), condition: Condition::Present };

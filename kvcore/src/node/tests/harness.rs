@@ -40,6 +40,7 @@ pub struct MemoryStore {
     records: BTreeMap<(PartitionId, Generation, Bytes), Bytes>,
     cluster: Option<Arc<ClusterState>>,
     view: Option<Arc<ClusterState>>,
+    election_timeout: Option<Duration>,
     /// Bytes of records that the largest batch has written.
     pub most_written: usize,
     /// Whether every read misses the cache.
@@ -109,6 +110,7 @@ impl MemoryStore {
             tombstones: self.tombstones.iter().copied().collect(),
             cluster: self.cluster.clone(),
             view: self.view.clone(),
+            election_timeout: self.election_timeout,
             offers: Vec::new(),
             partial_copies: Vec::new(),
         }
@@ -169,6 +171,7 @@ impl Store for MemoryStore {
                     change.apply_to(Arc::make_mut(state)).expect("it goes on from there");
                 }
                 WriteOp::View { state } => self.view = Some(state),
+                WriteOp::ElectionTimeout { timeout } => self.election_timeout = Some(timeout),
             }
         }
         Ok(())
@@ -191,6 +194,8 @@ pub struct Trio {
     next_request: u64,
     /// What nodes start with.
     pub settings: Settings,
+    /// What the wall clock of a node shows when it starts.
+    pub boot_ms: u64,
     /// Raft messages sent so far.
     pub raft_messages: usize,
     /// Messages that were not taken, with who sent them.
@@ -249,6 +254,7 @@ impl Trio {
             replies: BTreeMap::new(),
             next_request: 1,
             settings,
+            boot_ms: 0,
             raft_messages: 0,
             refused: Vec::new(),
             prefetches: Vec::new(),
@@ -272,7 +278,7 @@ impl Trio {
             settings: self.settings.clone(),
             faults: Faults::NONE,
             now: self.now,
-            unix_ms: 0,
+            unix_ms: self.boot_ms,
             clock: Arc::default(),
             logger: None,
         };

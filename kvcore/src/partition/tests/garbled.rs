@@ -47,7 +47,7 @@ fn labelled(name: usize, content_type: usize) -> EntryPayload {
     let action = Action::Put { value, content_type, lifetime };
     let (key, condition) = (Bytes::from_static(b"k"), Condition::Always);
     let write = Write { key, action, condition, once: Some(once) };
-    EntryPayload { commands: vec![Command::Write(write)], clock_ms: 1 }
+    EntryPayload { commands: vec![Command::Write(write)], clock_ms: 1, ahead_ms: 0 }
 }
 
 #[test]
@@ -58,7 +58,7 @@ fn what_is_too_long_to_be_stored_is_no_entry() {
     let content_type = Some("t".repeat(65_536));
     let (key, value, condition) = (Bytes::new(), Bytes::new(), Condition::Always);
     let put = Command::Put { key, value, content_type, condition };
-    assert!(!is_entry(EntryPayload { commands: vec![put], clock_ms: 1 }));
+    assert!(!is_entry(EntryPayload { commands: vec![put], clock_ms: 1, ahead_ms: 0 }));
 }
 
 /// The counts come with copies from other nodes.
@@ -91,13 +91,13 @@ proptest! {
     ) {
         let (mut state, mut rows) = (PartitionState::default(), RecordMap::default());
         for (commands, clock_ms, flips) in entries {
-            let mut bytes = EntryPayload { commands, clock_ms }.encode();
+            let mut bytes = EntryPayload { commands, clock_ms, ahead_ms: clock_ms / 2 }.encode();
             for (place, byte) in flips {
                 let place = place % bytes.len();
                 bytes[place] = byte;
             }
             let Ok(payload) = EntryPayload::decode(&bytes) else { continue };
-            state.advance_clock(payload.clock_ms);
+            state.take_stamp(payload.stamp());
             for command in payload.commands {
                 let _ = rows.apply(&mut state, command);
             }

@@ -107,7 +107,7 @@ fn a_healthy_cluster_passes_every_check() {
         plans(&status, &none),
         digests(&none),
         disks(&status),
-        clocks(&status),
+        timing::clocks(&status),
         alarms(&status),
     ];
     for line in lines {
@@ -161,7 +161,7 @@ fn each_copy_is_where_the_ring_has_it_or_the_node_is_named() {
     let line = old_copies(&status, &ring, &none);
     assert_eq!(seen(&line), (Verdict::Fail, "n2 has 1 that no plan needs (9)"));
     assert_eq!(seen(&epochs(&status)), (Verdict::Fail, "n3 is at epoch 7"));
-    assert_eq!(seen(&clocks(&status)), (Verdict::Fail, "the clock of n3 is 98 s ahead"));
+    assert_eq!(seen(&timing::clocks(&status)), (Verdict::Fail, "the clock of n3 is 98 s ahead"));
     assert_eq!(seen(&disks(&status)), (Verdict::Warn, "n3 has only 3 B free (3%)"));
     assert_eq!(seen(&alarms(&status)), (Verdict::Fail, "bad-view: n3: odd"));
     // While a plan moves copies they may be in two places.

@@ -1,9 +1,9 @@
 //! `kvctl migrate throttle`: the limits of copies, and how long old copies are kept.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use kvapi::Client;
 use kvapi::plans::{ClusterSettings, MIGRATIONS_PATH, Migrations, SETTINGS_PATH, SettingsRequest};
+use kvapi::{Client, ClientError};
 
 use crate::exit::Failure;
 use crate::globals::Globals;
@@ -74,12 +74,24 @@ pub async fn change(
     }
     let settings: ClusterSettings = match *change == SettingsRequest::default() {
         true => client.ask(SETTINGS_PATH).await?,
-        false => client.order(SETTINGS_PATH, change).await?,
+        false => set(globals, change).await?,
     };
     match globals.output {
         Format::Json => output::json(&settings),
         Format::Table => output::text(&in_words(&settings, shown)),
     }
+}
+
+/// A node gives a request five seconds, which slow disks may need several times. Setting a value twice does no harm.
+async fn set(globals: &Globals, change: &SettingsRequest) -> Result<ClusterSettings, ClientError> {
+    let (client, began) = (globals.client(), Instant::now());
+    let mut outcome = client.order(SETTINGS_PATH, change).await;
+    while matches!(outcome, Err(ClientError::Unknown { .. }))
+        && began.elapsed() < globals.timeout / 2
+    {
+        outcome = client.order(SETTINGS_PATH, change).await.or(outcome);
+    }
+    outcome
 }
 
 fn in_words(settings: &ClusterSettings, shown: Shown) -> String {
@@ -106,6 +118,9 @@ fn in_words(settings: &ClusterSettings, shown: Shown) -> String {
             every => format!("all replicas are compared every {}", span(every)),
         };
         text.push_str(&entry("scrub", &scrub));
+        if let timeout @ 1.. = settings.election_timeout_ms {
+            text.push_str(&entry("election", &format!("after {timeout} ms without a leader")));
+        }
     }
     text
 }

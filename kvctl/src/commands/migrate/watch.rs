@@ -150,7 +150,10 @@ fn progress(plan: &PlanRecord) -> String {
             None => copied,
         });
     }
-    parts.push(format!("replicas: {}", plan.stages()));
+    parts.push(match plan.moves.is_empty() {
+        true => "no replica moves".to_owned(),
+        false => format!("replicas: {}", plan.stages()),
+    });
     let phase = match plan.phase {
         PlanPhase::Published => "new ring published".to_owned(),
         phase => phase.to_string(),

@@ -59,7 +59,7 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
         entry(
             "balance",
             &format!(
-                "replicas {:.2} -> {:.2}, primaries {:.2} -> {:.2} (busiest node / mean)",
+                "1.00 is even: replicas {:.2} -> {:.2}, primaries {:.2} -> {:.2}",
                 before.copies_max_over_mean,
                 after.copies_max_over_mean,
                 before.primaries_max_over_mean,
@@ -70,8 +70,10 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
     ]
     .concat();
     text.push('\n');
-    text.push_str(&node_table(globals, preview));
-    text.push('\n');
+    if !preview.nodes.is_empty() {
+        text.push_str(&node_table(globals, preview));
+        text.push('\n');
+    }
     if !preview.flows.is_empty() {
         text.push_str(&flow_table(globals, preview));
         text.push('\n');

@@ -99,6 +99,9 @@ fn listed(nodes: &[NodeId]) -> String {
 fn awaited(why: &StillNeeded) -> String {
     let list =
         |names: &[NodeName]| names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ");
+    if why.missing.is_empty() && !why.cut.is_empty() {
+        return format!("cut off from each other: {}. Fix the network first", list(&why.cut));
+    }
     match why.behind.first().filter(|_| why.missing.is_empty()) {
         Some(first) => {
             format!("catching up: {}. Run `kvctl node wait {first}` first", list(&why.behind))

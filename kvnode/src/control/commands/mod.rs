@@ -104,32 +104,42 @@ pub async fn stage(
     deadline: Instant,
 ) -> Result<(), CommandError> {
     let view = newest_view(service).await?;
-    let changes = changes.iter().map(|change| change_of(&view, change));
-    let mut changes = match changes.collect::<Result<Vec<_>, _>>() {
+    let changes = match to_stage(&view, changes) {
         Err(CommandError::Cluster(ClusterRefusal::NotDown { node })) => {
             return Err(not_down(service, node, deadline).await);
         }
         made => made?,
     };
-    // The same command, now with --now, is no conflict.
-    let is_staged = |change: &Change| view.state.draft.contains(change);
-    changes.retain(|change| !matches!(change, Change::ReplaceLost { .. }) || !is_staged(change));
-    if let Some(node) = returned(&view.state, &changes) {
-        return Err(not_down(service, node, deadline).await);
-    }
-    // If a recovery has evicted the whole ring, no repair can remove its nodes: they leave when others join.
-    let evicted = view.state.barred_members();
-    let has_join = changes.iter().any(|change| matches!(change, Change::Join(_)));
-    if has_join && evicted.len() == view.ring.nodes().len() {
-        let named: Vec<_> =
-            view.state.draft.iter().chain(&changes).flat_map(Change::nodes).collect();
-        changes.extend(evicted.into_iter().filter(|it| !named.contains(it)).map(Change::Remove));
-    }
     let draft = view.state.draft.iter().chain(&changes).cloned().collect();
     prepared(service, &view, draft).await??;
     order(service, ClusterCommand::StageAll(changes.clone()), deadline).await?;
     shown(service, |state| changes.iter().all(|change| state.draft.contains(change))).await;
     Ok(())
+}
+
+/// The changes that a request adds to those that are staged.
+///
+/// # Errors
+/// [`CommandError`] if it names a node that is unknown, or not in the state that the change needs.
+pub fn to_stage(view: &View, changes: &[ChangeRequest]) -> Result<Vec<Change>, CommandError> {
+    let changes = changes.iter().map(|change| change_of(view, change));
+    let mut changes = changes.collect::<Result<Vec<_>, _>>()?;
+    // The same command, now with --now, is no conflict.
+    let is_staged = |change: &Change| view.state.draft.contains(change);
+    changes.retain(|change| !matches!(change, Change::ReplaceLost { .. }) || !is_staged(change));
+    if let Some(node) = returned(&view.state, &changes) {
+        return Err(ClusterRefusal::NotDown { node }.into());
+    }
+    // If a recovery has evicted the whole ring, no repair can remove its nodes: they leave when others join.
+    let is_ring_evicted = view.state.barred_members().len() == view.ring.nodes().len();
+    let joins = |change: &Change| is_ring_evicted && matches!(change, Change::Join(_));
+    if changes.iter().any(|change| change.lost().is_some() || joins(change)) {
+        let named: Vec<_> =
+            view.state.draft.iter().chain(&changes).flat_map(Change::nodes).collect();
+        let pending = view.state.pending_evictions().into_iter();
+        changes.extend(pending.filter(|change| change.nodes().all(|node| !named.contains(&node))));
+    }
+    Ok(changes)
 }
 
 /// Why a node is not given up: it is not down, or group 0 has no leader that could have noticed.
@@ -257,7 +267,16 @@ pub async fn configure(
     change: SettingsChange,
     deadline: Instant,
 ) -> Result<(), CommandError> {
-    order(service, ClusterCommand::Configure(change), deadline).await?;
+    // Leaders come and go just when a longer election timeout is needed, and setting a value twice does no harm.
+    let attempt = || order(service, ClusterCommand::Configure(change), deadline);
+    let mut outcome = attempt().await;
+    while matches!(outcome, Err(CommandError::Request(RequestError::OutcomeUnknown)))
+        && Instant::now() + RETURN_POLL < deadline
+    {
+        sleep(RETURN_POLL).await;
+        outcome = attempt().await.or(outcome);
+    }
+    outcome?;
     shown(service, |state| {
         let mut expected = state.settings.clone();
         expected.change(change);
@@ -426,6 +445,9 @@ fn change_of(view: &View, change: &ChangeRequest) -> Result<Change, CommandError
             let weight = Weight::new(*weight)
                 .map_err(|error| CommandError::Malformed { reason: error.to_string() })?;
             Change::Reweight { node: known(view, node)?, weight }
+        }
+        ChangeRequest::Rezone { node, zone } => {
+            Change::Rezone { node: known(view, node)?, zone: zone.clone() }
         }
     })
 }

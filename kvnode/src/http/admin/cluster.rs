@@ -18,7 +18,7 @@ use placement::{PartitionBits, ReplicationFactor};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use crate::control::commands::not_upgraded;
+use crate::control::commands::{draft_in, not_upgraded};
 use crate::frontend::rejection::{Refusal, not_initialised, refuse};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
@@ -78,11 +78,17 @@ pub async fn status(
 /// The cluster's status by what nodes report. If it is not upgraded, they are asked what they support.
 pub async fn status_of(
     service: &dyn AdminService,
-    view: &View,
+    view: &Arc<View>,
     reports: &Reports,
     with_replicas: bool,
 ) -> ClusterStatus {
     let mut status = status::status(view, service.view_age(), reports, with_replicas);
+    if !view.state.draft.is_empty()
+        && let Ok(draft) = draft_in(Arc::clone(view), reports.clone()).await
+        && let Some(Err(refusal)) = &draft.prepared
+    {
+        status::add_refusal(&mut status, view, refusal);
+    }
     if view.state.level < Level::NEWEST {
         let levels = service.supported_levels(Instant::now() + REPORT_TIMEOUT).await;
         status::add_upgrade(&mut status, view, &not_upgraded(&view.state, &levels));
@@ -184,10 +190,12 @@ fn founding_options(request: &InitRequest) -> Result<FoundingOptions, Refusal> {
         .map_err(|error| malformed(format!("`partitions`: {error}")))?;
     let replication_factor = ReplicationFactor::new(request.replication_factor)
         .map_err(|error| malformed(format!("`replication_factor`: {error}")))?;
+    super::plans::check_election_timeout(request.election_timeout_ms)?;
     Ok(FoundingOptions {
         partition_bits,
         replication_factor,
         vnodes_per_node: request.vnodes_per_node,
         policy: request.policy,
+        election_timeout_ms: request.election_timeout_ms,
     })
 }

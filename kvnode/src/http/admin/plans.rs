@@ -12,6 +12,7 @@ use kvapi::plans::{
     WHY_PATH, WhyAnswer,
 };
 use kvcore::cluster::{ClusterRefusal, SettingsChange};
+use kvcore::settings::{ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX};
 use migration::PlanId;
 use placement::PartitionId;
 use serde::Deserialize;
@@ -230,7 +231,9 @@ pub async fn configure(
         repair_after_ms,
         membership_voters: group0_voters,
         scrub_every_ms,
+        election_timeout_ms,
     } = request;
+    check_election_timeout(election_timeout_ms)?;
     if repair_after_ms.is_some_and(|after| (1..1000).contains(&after) || after > GRACE_MS_MAX) {
         let detail = "`repair_after_ms` must be 0, or between 1 second and 100 years";
         return Err(refuse(ProblemCode::MalformedRequest, detail));
@@ -249,8 +252,21 @@ pub async fn configure(
         repair_after_ms,
         group0_voters,
         scrub_every_ms,
+        election_timeout_ms,
     };
     let changed = commands::configure(app.admin(), change, deadline).await;
     changed.map_err(|error| app.refused(error))?;
     settings(State(app), none).await
+}
+
+/// Rejects an election timeout that nodes would not use.
+pub(super) fn check_election_timeout(millis: Option<u64>) -> Result<(), Refusal> {
+    let (min, max) = (ELECTION_TIMEOUT.as_millis(), ELECTION_TIMEOUT_MAX.as_millis());
+    match millis.filter(|millis| !(min..=max).contains(&u128::from(*millis))) {
+        Some(millis) => Err(refuse(
+            ProblemCode::MalformedRequest,
+            format!("the election timeout must be between {min} and {max} ms, not {millis} ms"),
+        )),
+        None => Ok(()),
+    }
 }

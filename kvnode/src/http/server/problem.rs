@@ -14,6 +14,7 @@ use crate::rpc::error::RequestError;
 use crate::service::TransferError;
 use crate::status::draft::DraftRefusal;
 use crate::status::plans::{name_of, with_names};
+use crate::status::possible::{can_cancel, can_drain, can_roll_back, is_staged};
 use crate::view::View;
 
 /// Seconds after which a client that was told to come back should.
@@ -121,11 +122,17 @@ pub fn of_order(error: &CommandError, view: Option<&View>) -> Refusal {
                 DraftRefusal::Rule(
                     PlanRefusal::DuplicateChange { .. } | PlanRefusal::TooManyChanges { .. },
                 ) => problem.with_hint("kvctl plan show"),
+                DraftRefusal::StillHeard { .. } => problem.with_hint("kvctl status"),
                 DraftRefusal::Rule(_) | DraftRefusal::DiskSpace { .. } => problem,
             }
         }
         CommandError::NoSuchNode { name: _ } => {
             problem(ProblemCode::NoSuchNode).with_hint("kvctl node ls")
+        }
+        CommandError::Replaceable { name: _ }
+            if view.is_some_and(|it| !it.state.draft.is_empty()) =>
+        {
+            broken("already-member").with_hint("kvctl plan show")
         }
         CommandError::Replaceable { name } => {
             broken("already-member").with_hint(format!("kvctl replace {name}"))
@@ -157,13 +164,14 @@ fn of_cluster(refusal: &ClusterRefusal, detail: &str, view: Option<&View>) -> Re
     Refusal::from(match refusal {
         ClusterRefusal::NotDown { node } => {
             let member = view.filter(|view| view.state.ring.topology().get(*node).is_some());
-            let is_staged =
-                |view: &&View| view.state.draft.iter().any(|change| change.lost() == Some(*node));
+            let hint = |view: &View| match name_of(view, *node) {
+                _ if is_staged(view, *node) => "kvctl plan clear".to_owned(),
+                _ if !view.state.draft.is_empty() => "kvctl plan show".to_owned(),
+                name if can_drain(view, *node) => format!("kvctl drain {name}"),
+                name => format!("start another node, then `kvctl replace {name} NEW`"),
+            };
             match member {
-                Some(view) if is_staged(&view) => broken("live-node").with_hint("kvctl plan clear"),
-                Some(view) => {
-                    broken("live-node").with_hint(format!("kvctl drain {}", name_of(view, *node)))
-                }
+                Some(view) => broken("live-node").with_hint(hint(view)),
                 None => broken("live-node"),
             }
         }
@@ -184,10 +192,12 @@ fn of_cluster(refusal: &ClusterRefusal, detail: &str, view: Option<&View>) -> Re
         ClusterRefusal::PlanUnderWay { .. } => {
             problem(ProblemCode::PlanUnderWay).with_hint("kvctl migrate watch")
         }
-        ClusterRefusal::WrongPhase { phase, .. } => {
-            problem(ProblemCode::WrongPhase).with_hint(match phase.as_str() {
-                "published" => "kvctl migrate rollback",
-                "moving" => "kvctl migrate cancel",
+        ClusterRefusal::WrongPhase { plan, .. } => {
+            let plan = view.and_then(|view| Some((view, view.state.plan(*plan)?)));
+            problem(ProblemCode::WrongPhase).with_hint(match plan {
+                Some((view, plan)) if can_roll_back(view, plan) => "kvctl migrate rollback",
+                Some((_, plan)) if can_cancel(plan) => "kvctl migrate cancel",
+                Some((_, plan)) if !plan.is_over() => "kvctl migrate watch",
                 _ => "kvctl migrate ls",
             })
         }

@@ -439,6 +439,7 @@ impl AdminService for Fake {
                 view_age_ms: 20,
                 partitions: 16,
                 leaders: 5,
+                replicas_not_ready: 0,
                 replicas: with_replicas.then(Vec::new),
                 log_bytes: 0,
                 data_bytes: 0,

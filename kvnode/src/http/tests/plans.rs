@@ -233,12 +233,12 @@ async fn a_change_that_breaks_a_rule_is_refused_by_its_name_and_not_staged() {
     assert!(detail.starts_with("redundancy: ") && !detail.contains("0000-"), "{detail}");
     let remove = json!({ "change": "remove", "node": "n1" });
     let problem = operator.stage_refused(remove, refused("live-node")).await;
-    assert_eq!(problem["hint"], "kvctl drain n1");
+    assert_eq!(problem["hint"], "start another node, then `kvctl replace n1 NEW`");
     let reweight = |weight: u32| json!({ "change": "reweight", "node": "n1", "weight": weight });
     operator.stage_refused(reweight(0), (400, "malformed-request", None)).await;
     operator.stage_refused(reweight(1), refused("nothing-to-do")).await;
     let replace = json!({ "change": "replace", "old": "n2", "new": "n4" });
-    operator.stage_refused(replace, refused("zone-differs")).await;
+    operator.stage_refused(replace, refused("zone-cover")).await;
     let unknown = json!({ "change": "explode", "node": "n1" });
     operator.stage_refused(unknown, (400, "malformed-request", None)).await;
     let more = json!({ "change": "drain", "node": "n1", "force": true });
@@ -449,7 +449,7 @@ async fn a_grace_is_told_with_its_end_and_a_plan_that_gives_up_a_node_has_none()
     let century_ms = 3_153_600_000_000_u64;
     operator.post("/v1/admin/settings", json!({ "grace_ms": century_ms })).await;
     let want = "none; old replicas are kept until 2123-10-21T22:13:23Z (`kvctl migrate end-grace` \
-        deletes them, `kvctl migrate rollback` undoes the last plan)";
+        deletes them, `kvctl migrate rollback` returns to the previous ring)";
     assert_eq!(hint().await, json!(want).to_string());
     assert!(why().await["plan"]["command"].to_string().contains("rollback"), "{}", why().await);
 

@@ -6,11 +6,12 @@ use std::collections::BTreeMap;
 
 use kvapi::plans::MoveStage;
 use kvcore::cluster::{ClusterSettings, ClusterState, Health, RateLimits};
-use migration::{AbortReason, Move, Obstacle, Phase, Plan, PlanKind, Stage, Step, why};
+use migration::{AbortReason, Move, Obstacle, Phase, Plan, PlanKind, Stage, Step};
 use placement::{Epoch, NodeId};
 
 use super::line::Line;
-use crate::status::plans::{change, name_of, stage, with_names};
+use crate::status::millis;
+use crate::status::plans::{change, stage, why_move, with_names};
 use crate::view::View;
 
 /// The lines of all that changed, for the log of the node `here`. Equal views have none.
@@ -146,6 +147,7 @@ fn settings(old: &ClusterSettings, new: &ClusterSettings) -> Option<Line> {
         ("moves per node", old.copy.moves_per_node.into(), new.copy.moves_per_node.into()),
         ("grace period in seconds", old.grace_ms / 1000, new.grace_ms / 1000),
         ("repair delay in seconds", seconds(old), seconds(new)),
+        ("election timeout in ms", millis(old.election_timeout()), millis(new.election_timeout())),
         ("membership voters", old.group0_voters().into(), new.group0_voters().into()),
     ];
     let changed = pairs.iter().filter(|(_, old, new)| old != new);
@@ -278,8 +280,7 @@ fn blocks(view: &View, plan: &Plan) -> BTreeMap<(Option<NodeId>, &'static str), 
         let block = causes.entry(cause(reason)).or_default();
         block.count += 1;
         if block.count == 1 {
-            let rate = view.state.settings.copy_rate(&plan.changes);
-            let explained = why(plan, moved, rate, |node| name_of(view, node));
+            let explained = why_move(view, plan, moved);
             block.reason = explained.reason;
             let command = explained.command.map(|command| format!(" ({command})"));
             block.advice = command.unwrap_or_default();

@@ -16,7 +16,7 @@ const FAST_LOOKS: u32 = 10;
 #[derive(Debug)]
 pub(crate) struct Disk {
     /// A sync that takes longer costs the node its leaderships.
-    stall: Duration,
+    pub stall: Duration,
     reserve_bytes: u64,
     room: DiskRoom,
     slow: Option<Slow>,

@@ -12,6 +12,7 @@ use crate::view::View;
 pub(crate) struct Reached {
     unreached: BTreeSet<NodeId>,
     told: BTreeSet<NodeId>,
+    relayed: BTreeSet<NodeId>,
 }
 
 impl Reached {
@@ -41,6 +42,23 @@ impl Reached {
         });
         self.unreached = unreached;
         lines
+    }
+
+    /// Takes a look at the nodes that are reached through another.
+    pub fn look_at_relays(&mut self, relays: BTreeMap<NodeId, NodeId>, view: &View) -> Vec<Line> {
+        let before = std::mem::replace(&mut self.relayed, relays.keys().copied().collect());
+        let begun =
+            relays.iter().filter(|(node, _)| !before.contains(node)).filter_map(|(node, relay)| {
+                let text = format!(
+                    "cannot reach node directly: relaying through {}",
+                    view.name_of(*relay)?
+                );
+                Some(Line::warn(text).of_node(view.name_of(*node)?.as_str()))
+            });
+        let ended = before.difference(&self.relayed).filter_map(|node| view.name_of(*node));
+        begun
+            .chain(ended.map(|name| Line::info("stopped relaying").of_node(name.as_str())))
+            .collect()
     }
 }
 

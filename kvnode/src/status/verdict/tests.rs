@@ -229,3 +229,15 @@ fn a_link_that_is_cut_between_nodes_that_live_is_one_alarm() {
     let told: Vec<_> = alarms.iter().map(|alarm| alarm.detail.as_str()).collect();
     assert_eq!(told, ["n3 cannot be reached by n1 and n2: refused"]);
 }
+
+#[test]
+fn a_node_that_was_restarted_with_an_empty_directory_is_not_to_be_restarted() {
+    let view = six();
+    let mut reports = reports(&view, &[4]);
+    let reason = format!("it is {}", kvcore::report::OTHER_NODE);
+    reports
+        .values_mut()
+        .for_each(|it| it.unreachable = [(NodeId::from_u128(4), reason.clone())].into());
+    let next = "a new node has started at the address of n4: wait ten seconds, then check its log";
+    assert_eq!(status(&view, &reports).hint.as_deref(), Some(next));
+}

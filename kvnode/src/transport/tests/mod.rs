@@ -4,5 +4,6 @@ mod bodies;
 mod connections;
 mod frames;
 mod queues;
+mod relays;
 mod secure;
 pub(crate) mod support;

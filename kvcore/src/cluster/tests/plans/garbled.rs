@@ -44,6 +44,7 @@ fn stages() -> (Vec<ClusterState>, Vec<ClusterCommand>) {
         repair_after_ms: Some(1),
         group0_voters: Some(3),
         scrub_every_ms: Some(1),
+        election_timeout_ms: Some(1),
     };
     let token = AccessToken {
         name: "app".into(),

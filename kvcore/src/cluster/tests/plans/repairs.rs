@@ -39,11 +39,18 @@ fn one_node_that_has_been_down_for_long_is_given_up_at_a_time_and_never_a_zone()
 
     let order = log.automatic(&[Change::Remove(id(4))]);
     assert!(matches!(log.apply(order), ClusterOutcome::Planned(_)));
-    log.set_health(5, Health::Down);
     assert_eq!(overdue(&log.state, &six), None, "one is being given up");
-    let second = log.automatic(&[Change::Remove(id(5))]);
-    let refused = log.apply(second);
+    log.set_health(5, Health::Down);
+    assert_eq!(overdue(&log.state, &down_for(&[(4, 9), (5, 0)])), None, "it may come back");
+    assert_eq!(log.state.pending_evictions(), [Change::Remove(id(4))]);
+    let both = BTreeSet::from([id(4), id(5)]);
+    assert_eq!(overdue(&log.state, &six), Some((both, Ok(()))), "the repair waits for it in vain");
+    let second = log.automatic(&[Change::Remove(id(4)), Change::Remove(id(5))]);
+    log.state.level = Level::EIGHTH;
+    let refused = log.apply(second.clone());
     assert!(matches!(refused, ClusterOutcome::Refused(ClusterRefusal::PlanUnderWay { .. })));
+    log.state.level = Level::NINTH;
+    assert!(matches!(log.apply(second), ClusterOutcome::Planned(_)));
 }
 
 /// Verifies what can be copied, and notes which partitions have no majority.

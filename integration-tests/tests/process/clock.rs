@@ -1,8 +1,7 @@
 //! Sets the wall clock of nodes.
-//!
-//! Idempotency keys last a day at most, and the events of a watch 15 minutes. A fixture can only show that they survive
-//! an upgrade if the nodes run at the time when the fixture was written.
 
+use std::fs::File;
+use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -22,7 +21,7 @@ impl Clock {
         let output = Command::new("cc")
             .args(["-std=c11", "-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o"])
             .arg(directory.path().join("clock.so"))
-            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/process/pinned/clock.c"))
+            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/process/clock.c"))
             .output()
             .context("cannot run the C compiler `cc`")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -31,12 +30,19 @@ impl Clock {
 
     /// The environment of a process whose clock shows `unix_ms` now, or up to two seconds more, and runs on from there.
     pub fn environment(&self, unix_ms: u64) -> anyhow::Result<Vec<(String, String)>> {
-        let shift_seconds = (i64::try_from(unix_ms)? - i64::try_from(now_ms()?)?) / 1000 + 1;
-        let library = self.directory.path().join("clock.so");
+        self.shift((i64::try_from(unix_ms)? - i64::try_from(now_ms()?)?) / 1000 + 1)?;
+        let path = |name| self.directory.path().join(name).display().to_string();
         Ok(vec![
-            ("LD_PRELOAD".to_owned(), library.display().to_string()),
-            ("RINGKV_CLOCK_SHIFT_SECONDS".to_owned(), shift_seconds.to_string()),
+            ("LD_PRELOAD".to_owned(), path("clock.so")),
+            ("RINGKV_CLOCK_SHIFT".to_owned(), path("shift")),
         ])
+    }
+
+    /// Sets the clocks of all these processes so far ahead of the real time.
+    pub fn shift(&self, seconds: i64) -> anyhow::Result<()> {
+        let path = self.directory.path().join("shift");
+        let mut file = File::options().create(true).truncate(false).write(true).open(path)?;
+        Ok(file.write_all(&seconds.to_ne_bytes())?)
     }
 }
 

@@ -1,0 +1,261 @@
+//! Advice as a whole: in the states that seeds reach, every command that `status`, `migrate why` or the hint of an
+//! error names is accepted, and following the next step leads to a cluster with nothing left to do.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvapi::plans::ChangeRequest;
+use kvcore::cluster::{
+    self, ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, Health, PlanProposal,
+    Registration, SettingsChange, rollback_order,
+};
+use kvcore::report::Reports;
+use kvcore::{GroupId, Revision};
+use kvnode::control::commands::{CommandError, to_stage};
+use kvnode::http::server::problem::of_order;
+use kvnode::status::{self, draft::prepare};
+use kvnode::view::View;
+use placement::{NodeId, NodeName};
+
+use super::seeds::{number, run_all};
+use crate::simulation::profile::{MILLIS, SECONDS};
+use crate::simulation::{Outcome, Setup, Violation, World};
+
+/// A copy of the cluster state, on which commands are tried as `kvctl` and a node would carry them out.
+#[derive(Clone)]
+struct Trial {
+    state: ClusterState,
+    reports: Reports,
+    now_ms: u64,
+    /// What group 0 was asked for.
+    orders: Vec<ClusterCommand>,
+}
+
+impl Trial {
+    /// The state a few seconds later, when group 0 has noticed which nodes run and no partition is read-only.
+    fn of(world: &World) -> Option<Self> {
+        let state = ClusterState::clone(world.oracle.cluster()?);
+        let mut reports = world.reports();
+        reports.retain(|node, _| state.nodes.contains_key(node) && !state.is_barred(*node));
+        for report in reports.values_mut() {
+            report.vitals.heard.clear();
+            report.replicas.iter_mut().for_each(|it| it.raft.read_only_until_ms = 0);
+        }
+        let health = |node| if reports.contains_key(node) { Health::Up } else { Health::Down };
+        let health = state.nodes.keys().map(|node| (*node, health(node))).collect();
+        let mut trial = Self { state, reports, now_ms: world.now / MILLIS, orders: Vec::new() };
+        trial.order(ClusterCommand::SetHealth(health)).ok()?;
+        trial.orders.clear();
+        (!trial.reports.is_empty()).then_some(trial)
+    }
+
+    fn view(&self) -> View {
+        View::new(Arc::new(self.state.clone()))
+    }
+
+    fn next_step(&self) -> Option<String> {
+        let view = self.view();
+        let mut status = status::status(&view, Duration::ZERO, &self.reports, false);
+        if !self.state.draft.is_empty()
+            && let Err(refusal) = prepare(&view, &self.state.draft, self.reports.clone())
+        {
+            status::add_refusal(&mut status, &view, &refusal);
+        }
+        status.hint
+    }
+
+    /// Everything that an operator may be told in this state.
+    fn advice(&self) -> Vec<String> {
+        let view = self.view();
+        let mut told: Vec<String> = self.next_step().into_iter().collect();
+        if let Some(plan) = self.state.current_plan() {
+            let why = status::plans::why_plan(&view, plan, &self.reports);
+            told.extend(why.causes.into_iter().filter_map(|cause| cause.command));
+            told.extend(why.plan.and_then(|plan| plan.command));
+        }
+        let names = self.state.nodes.values().map(|it| &it.registration.name);
+        let mistakes = names.flat_map(|name| [format!("remove {name}"), format!("join {name}")]);
+        let of_plans = ["cancel", "rollback", "end-grace"].map(|it| format!("migrate {it}"));
+        for mistake in mistakes.chain(of_plans) {
+            let refused = self.clone().run(&mistake).err();
+            told.extend(
+                refused.and_then(|error| of_order(&error, Some(&view)).into_problem().hint),
+            );
+        }
+        told
+    }
+
+    fn order(&mut self, command: ClusterCommand) -> Result<(), CommandError> {
+        self.orders.push(command.clone());
+        let revision = Revision(self.state.revision.get() + 1);
+        match cluster::apply(&mut self.state, revision, command) {
+            ClusterOutcome::Refused(refusal) => Err(refusal.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Carries out the arguments of a `kvctl` command.
+    fn run(&mut self, command: &str) -> Result<(), CommandError> {
+        let words: Vec<&str> = command.split(' ').collect();
+        let name = |text: &str| NodeName::parse(text).expect("advice names nodes");
+        let current = self.state.current_plan().map(|plan| plan.id).ok_or(CommandError::NoPlan);
+        let at_ms = self.now_ms;
+        let changes = match words[..] {
+            ["status" | "scrub" | "recover", ..]
+            | ["plan", "show"]
+            | ["node", "ls"]
+            | ["migrate", "ls" | "why" | "watch", ..]
+            | ["replace", _, "NEW"]
+            | ["join"] => return Ok(()),
+            ["plan", "clear"] => return self.order(ClusterCommand::ClearDraft),
+            ["plan", "apply"] => return self.apply(),
+            ["migrate", "cancel"] => {
+                return self.order(ClusterCommand::Cancel { plan: current?, at_ms });
+            }
+            ["migrate", "resume"] => {
+                return self.order(ClusterCommand::Pause { plan: current?, paused: false });
+            }
+            ["migrate", "end-grace"] => {
+                return self.order(ClusterCommand::EndGrace { plan: current? });
+            }
+            ["migrate", "rollback"] => {
+                let rollback = rollback_order(&self.state, current?, at_ms)?;
+                return self.order(ClusterCommand::Apply(Box::new(rollback)));
+            }
+            ["migrate", "throttle", "--bytes-per-second", _] => {
+                let change = SettingsChange {
+                    copy_bytes_per_second: Some(64 << 20),
+                    ..SettingsChange::default()
+                };
+                return self.order(ClusterCommand::Configure(change));
+            }
+            ["settings", "--election-timeout", timeout, ..] => {
+                let seconds: u64 = timeout.trim_end_matches('s').parse().expect("whole seconds");
+                let change = SettingsChange {
+                    election_timeout_ms: Some(seconds * 1000),
+                    ..SettingsChange::default()
+                };
+                return self.order(ClusterCommand::Configure(change));
+            }
+            ["node", "maintenance", "off", node] => {
+                return self
+                    .order(ClusterCommand::SetMaintenance { node: self.id(node), on: false });
+            }
+            ["remove", node] if self.state.ring.topology().get(self.id(node)).is_none() => {
+                return self.order(ClusterCommand::GiveUp(self.id(node)));
+            }
+            ["remove", node] => vec![ChangeRequest::Remove { node: name(node) }],
+            ["drain", node] => vec![ChangeRequest::Drain { node: name(node) }],
+            ["replace", node, ..] => {
+                vec![ChangeRequest::Replace { old: name(node), new: name(node) }]
+            }
+            ["join", "--all-spares", ..] => {
+                let spares = self.reports.keys().filter(|node| !self.state.is_needed(**node));
+                let spares = spares.filter(|node| self.state.predecessor(**node).is_none());
+                let node = |id| self.state.nodes[id].registration.name.clone();
+                spares.map(|id| ChangeRequest::Join { node: node(id) }).collect()
+            }
+            ["join", node, ..] => vec![ChangeRequest::Join { node: name(node) }],
+            _ => panic!("`kvctl {command}` is advised, and this test cannot run it"),
+        };
+        let is_now = words.contains(&"--now");
+        if is_now && !self.state.draft.is_empty() {
+            return Err(ClusterRefusal::StaleDraft.into());
+        }
+        let view = self.view();
+        let changes = to_stage(&view, &changes)?;
+        prepare(&view, &[&self.state.draft[..], &changes].concat(), self.reports.clone())?;
+        self.order(ClusterCommand::StageAll(changes))?;
+        if is_now { self.apply() } else { Ok(()) }
+    }
+
+    fn apply(&mut self) -> Result<(), CommandError> {
+        let plan = prepare(&self.view(), &self.state.draft, self.reports.clone())?.plan;
+        self.order(ClusterCommand::Apply(Box::new(PlanProposal::of(&plan, self.now_ms))))
+    }
+
+    fn id(&self, name: &str) -> NodeId {
+        let node = self.state.nodes.values().find(|it| it.registration.name.as_str() == name);
+        let name = &node.unwrap_or_else(|| panic!("no node is named {name}")).registration.name;
+        self.state.node_named(name).expect("it was just found").registration.id
+    }
+
+    /// Runs the commands of some advice in order. Of alternatives, each is tried and the first is kept.
+    fn follow(&mut self, advice: &str) -> Result<(), Violation> {
+        let refused = |command: &str, error: CommandError| {
+            Violation::new("advice", format!("\"{advice}\": `kvctl {command}` is refused: {error}"))
+        };
+        if let Some((_, rest)) = advice.split_once("empty data directory") {
+            let name = rest.split("kvctl replace ").nth(1).and_then(|it| it.split(' ').next());
+            let old = &self.state.nodes[&self.id(name.expect("it is to be replaced"))];
+            let new = Registration { id: NodeId::from_u128(u128::MAX), ..old.registration.clone() };
+            self.order(ClusterCommand::Register(new)).map_err(|error| refused("(start)", error))?;
+        }
+        let before = self.clone();
+        for text in advice.split("kvctl ").skip(1) {
+            let command = text.split(['`', ',', '(']).next().unwrap_or(text).trim();
+            let is_alternative = command == "migrate rollback";
+            let trial = if is_alternative { &mut before.clone() } else { &mut *self };
+            trial.run(command).map_err(|error| refused(command, error))?;
+        }
+        Ok(())
+    }
+}
+
+fn check_advice(world: &World) -> Result<(), Violation> {
+    let Some(trial) = Trial::of(world) else { return Ok(()) };
+    trial.advice().iter().try_for_each(|advice| trial.clone().follow(advice))
+}
+
+/// An operator who does nothing but take the next step gets to the end.
+fn take_next_steps(world: &mut World) -> Result<(), Violation> {
+    let mut steps = Vec::new();
+    for _ in 0..240 {
+        world.run_for(500 * MILLIS)?;
+        world.register_spares();
+        let Some(mut trial) = Trial::of(world) else { continue };
+        let Some(step) = trial.next_step() else { return Ok(()) };
+        if step.starts_with("start ") {
+            return Ok(());
+        }
+        if world.nodes.iter().any(|it| it.lost && trial.state.nodes.contains_key(&it.id)) {
+            // The simulator cannot start a node under a name of its choice, so its own operator replaces lost ones.
+            world.finish_plans();
+        } else if let Some(leader) = world.leader(GroupId::CLUSTER) {
+            trial.follow(&step)?;
+            for order in trial.orders {
+                world.order(leader, order);
+            }
+        }
+        steps.push(step);
+        steps.dedup();
+    }
+    Err(Violation::new(
+        "advice",
+        format!("these steps lead nowhere: {steps:?}; {}", world.picture()),
+    ))
+}
+
+fn run_with_advice(setup: Setup) -> Outcome {
+    let mut world = World::new(setup);
+    let mut run = || {
+        while world.now < world.setup.profile.length {
+            world.run_for(SECONDS / 4)?;
+            check_advice(&world)?;
+        }
+        world.clear()?;
+        take_next_steps(&mut world)
+    };
+    let violation = run().err();
+    Outcome { counters: world.counters, trace: world.trace(), simulated: world.now, violation }
+}
+
+#[test]
+fn advice_is_accepted_and_leads_to_the_end() {
+    let has_operator = |seed: &u64| !Setup::of_seed(*seed).profile.order_every.is_empty();
+    let seeds = (number("RINGKV_SIM_FIRST", 0)..).filter(has_operator);
+    let count = usize::try_from(number("RINGKV_SIM_SEEDS", 400) / 8).expect("a few seeds");
+    let (_, failures) = run_all(seeds.take(count), Setup::of_seed, run_with_advice);
+    let lines: Vec<&str> = failures.iter().filter_map(|it| it.lines().next()).collect();
+    assert!(lines.is_empty(), "{}", lines.join("\n"));
+}

@@ -1,0 +1,53 @@
+//! A node is restarted in another zone, and the operator does what `status` says.
+
+use std::sync::Arc;
+
+use anyhow::ensure;
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
+use integration_tests::ledger::Ledger;
+use integration_tests::load::{Load, LoadOptions};
+use integration_tests::plans::{PLAN_DEADLINE, kvctl_ok, wait_check};
+use integration_tests::wait::wait_for;
+
+/// Waits until the next step has a command with this word, and runs it.
+async fn take_next_step(cluster: &Cluster, word: &str) -> anyhow::Result<()> {
+    let command = wait_for(&format!("the advice to {word}"), READY_DEADLINE, async || {
+        let status = cluster.status(0).await.map_err(|error| format!("{error:#}"))?;
+        let hint = status.hint.unwrap_or_default();
+        let command =
+            hint.split('`').nth(1).filter(|it| it.contains(word) && !hint.contains("if its disk"));
+        command.map(str::to_owned).ok_or(hint)
+    })
+    .await?;
+    kvctl_ok(cluster, &command.split(' ').skip(1).chain(["--yes"]).collect::<Vec<_>>()).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_moves_to_another_zone_with_its_data_or_without() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(ClusterOptions::default()).await?;
+    let ledger = Arc::new(Ledger::default());
+    let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
+    for (zone, is_wiped) in [("z4", false), ("z1", false), ("z3", true)] {
+        cluster.node(2).kill()?;
+        if is_wiped {
+            cluster.node(2).wipe()?;
+        }
+        cluster.set_zone(2, zone);
+        cluster.node(2).start()?;
+        take_next_step(&cluster, if is_wiped { "replace" } else { "rezone" }).await?;
+        wait_for("the new zone", PLAN_DEADLINE, async || {
+            let status = cluster.status(0).await.map_err(|error| format!("{error:#}"))?;
+            let has_moved =
+                status.nodes.iter().any(|it| it.name.as_str() == "n3" && it.zone.as_str() == zone);
+            (has_moved && status.alarms.is_empty()).then_some(()).ok_or(format!("{status:?}"))
+        })
+        .await?;
+    }
+    wait_check(&cluster, PLAN_DEADLINE).await?;
+    load.stop().await?;
+    ledger.check_everywhere(&cluster).await?;
+    let zones = cluster.status(0).await?.redundancy.zones_achieved_min;
+    ensure!(zones == 3, "replicas are in {zones} zones");
+    cluster.finish()
+}

@@ -1,0 +1,143 @@
+//! Disks that are too slow for the election timeout, and clocks that jump.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
+use integration_tests::ledger::Ledger;
+use integration_tests::load::{Load, LoadOptions};
+use integration_tests::plans::{kvctl, kvctl_ok};
+use integration_tests::shim::Shim;
+use integration_tests::wait::{hold, wait_for};
+use integration_tests::wire::{Exchange, Reply, Request, Wire};
+
+use crate::clock::{Clock, now_ms};
+
+const DAY_SECONDS: i64 = 86_400;
+
+/// The line of `kvctl check` about a topic, once it has this text.
+async fn wait_line(cluster: &Cluster, topic: &str, text: &str) -> anyhow::Result<String> {
+    wait_for(&format!("`check` to say {text:?}"), READY_DEADLINE, async || {
+        let check = kvctl(cluster, &["check"]).await.map_err(|error| error.to_string())?;
+        let told = String::from_utf8_lossy(&check.stdout);
+        let words = told.split_whitespace().collect::<Vec<_>>().join(" ");
+        let line = words.split_once(&format!(" {topic} ")).map(|(_, line)| line.to_owned());
+        line.filter(|line| line.contains(text)).ok_or(told.into_owned())
+    })
+    .await
+}
+
+async fn set_recommended_timeout(cluster: &Cluster) -> anyhow::Result<()> {
+    let line = wait_line(cluster, "timeouts", "`kvctl settings").await?;
+    ensure!(line.starts_with("a sync on n"), "{line}");
+    let command = line.split('`').nth(1).context("it names a command")?;
+    kvctl_ok(cluster, &command.split(' ').skip(1).collect::<Vec<_>>()).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn with_the_recommended_timeout_slow_disks_fail_no_write() -> anyhow::Result<()> {
+    let shim = Shim::build()?;
+    let options = ClusterOptions { preload: Some(shim.clone()), ..ClusterOptions::default() };
+    let cluster = Cluster::start(options).await?;
+    for node in cluster.nodes() {
+        shim.delay(&node.name, Duration::from_millis(300))?;
+    }
+    let options =
+        |prefix| LoadOptions { prefix, timeout: Duration::from_secs(10), ..LoadOptions::default() };
+    let load = Load::start(&cluster.addresses(), &options("before"), &Arc::default());
+    set_recommended_timeout(&cluster).await?;
+    wait_line(&cluster, "timeouts", "no disk or link is too slow").await?;
+    // Nodes take as long to adopt a timeout as it is.
+    hold(Duration::from_secs(4)).await;
+    load.stop().await?;
+    wait_for("all leaders to be elected", READY_DEADLINE, async || {
+        let status = cluster.status(0).await.map_err(|error| format!("{error:#}"))?;
+        status.hint.map_or(Ok(()), Err)
+    })
+    .await?;
+
+    let ledger = Arc::new(Ledger::default());
+    let load = Load::start(&cluster.addresses(), &options("after"), &ledger);
+    hold(Duration::from_secs(4)).await;
+    load.stop().await?;
+    let totals = ledger.totals();
+    ensure!(totals.acknowledged > 0 && totals.not_applied + totals.unknown == 0, "{totals:?}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_timeout_can_be_raised_although_a_sync_takes_longer() -> anyhow::Result<()> {
+    let shim = Shim::build()?;
+    let options = ClusterOptions { preload: Some(shim.clone()), ..ClusterOptions::default() };
+    let cluster = Cluster::start(options).await?;
+    for node in cluster.nodes() {
+        shim.delay(&node.name, Duration::from_secs(1))?;
+    }
+    let _load = Load::start(&cluster.addresses(), &LoadOptions::default(), &Arc::default());
+    set_recommended_timeout(&cluster).await?;
+    cluster.finish()
+}
+
+async fn answer(cluster: &Cluster, request: Request) -> anyhow::Result<Reply> {
+    match Wire::new(cluster.node(0).client_address()).exchange(&request, READY_DEADLINE).await {
+        Exchange::Answered(reply) if reply.status < 500 => Ok(reply),
+        other => anyhow::bail!("{} {}: {other:?}", request.method, request.path),
+    }
+}
+
+/// Relative and absolute expiry times mean what they say.
+async fn check_expiry(cluster: &Cluster) -> anyhow::Result<()> {
+    let at = now_ms()? + 3_600_000;
+    answer(cluster, Request::put(format!("/v1/kv/hour?ttl=@{at}"), "v".to_owned())).await?;
+    let read = answer(cluster, Request::get("/v1/kv/hour")).await?;
+    let expires_ms = read.header("kv-expires-at").and_then(|it| it.parse::<u64>().ok());
+    ensure!(expires_ms == Some(at), "it was to expire at {at}: {read:?}");
+    answer(cluster, Request::put("/v1/kv/lock?ttl=2", "v".to_owned())).await?;
+    ensure!(
+        answer(cluster, Request::get("/v1/kv/lock")).await?.status == 200,
+        "it expired at once"
+    );
+    hold(Duration::from_secs(3)).await;
+    ensure!(answer(cluster, Request::get("/v1/kv/lock")).await?.status == 404, "the lock lives on");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expiry_is_right_after_all_clocks_were_a_day_ahead() -> anyhow::Result<()> {
+    let clock = Clock::build()?;
+    let options = ClusterOptions { partitions: 1, is_secure: false, ..ClusterOptions::default() };
+    let mut cluster = Cluster::start(options).await?;
+    let environment = clock.environment(now_ms()?)?;
+    (0..3).for_each(|node| cluster.set_environment(node, environment.clone()));
+    let restart = async |shift| {
+        cluster.nodes().iter().try_for_each(|node| node.kill())?;
+        clock.shift(shift)?;
+        cluster.nodes().iter().try_for_each(|node| node.start())?;
+        cluster.wait_ready().await
+    };
+    restart(0).await?;
+    let put = |key: &str| Request::put(format!("/v1/kv/{key}?ttl=600"), "v".to_owned());
+    let session = || answer(&cluster, Request::get("/v1/kv/session"));
+    answer(&cluster, put("session")).await?;
+
+    clock.shift(DAY_SECONDS)?;
+    hold(Duration::from_secs(2)).await;
+    answer(&cluster, put("meanwhile")).await?;
+    clock.shift(0)?;
+    wait_line(&cluster, "clocks", "the jump was ignored").await?;
+    ensure!(session().await?.status == 200, "a short leap made a key expire");
+    check_expiry(&cluster).await?;
+
+    // Nodes that start with a wrong clock cannot know it.
+    restart(DAY_SECONDS).await?;
+    answer(&cluster, put("meanwhile")).await?;
+    ensure!(session().await?.status == 404, "a day has passed");
+    clock.shift(0)?;
+    wait_line(&cluster, "clocks", "1 partition").await?;
+    ensure!(session().await?.status == 404, "an expired key is back");
+    check_expiry(&cluster).await?;
+    restart(0).await?;
+    check_expiry(&cluster).await?;
+    cluster.finish()
+}

@@ -1,0 +1,105 @@
+//! Which nodes that are up cannot reach each other, and which failures that turns into outages.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use placement::NodeId;
+
+use crate::cluster::ClusterState;
+use crate::report::Reports;
+
+/// The broken links between the nodes that have reported.
+#[derive(Debug)]
+pub struct Links<'a> {
+    reports: &'a Reports,
+    /// For each pair, lower ID first, the nodes that can relay for it. Empty if no relay works.
+    cuts: BTreeMap<(NodeId, NodeId), Vec<NodeId>>,
+}
+
+impl<'a> Links<'a> {
+    /// Combines what all nodes say of their connections.
+    #[must_use]
+    pub fn of(reports: &'a Reports) -> Self {
+        let mut is_relayed: BTreeMap<(NodeId, NodeId), bool> = BTreeMap::new();
+        for (node, report) in reports {
+            let peers = report.relayed.keys().chain(report.unreachable.keys());
+            for peer in peers.filter(|peer| reports.contains_key(peer)) {
+                *is_relayed.entry(pair(*node, *peer)).or_insert(true) &=
+                    report.relayed.contains_key(peer);
+            }
+        }
+        let is_direct = |one, other| one != other && !is_relayed.contains_key(&pair(one, other));
+        let relays = |(one, other)| {
+            reports.keys().copied().filter(move |it| is_direct(*it, one) && is_direct(*it, other))
+        };
+        let cuts = is_relayed
+            .iter()
+            .map(|(ends, works)| (*ends, relays(*ends).filter(|_| *works).collect()));
+        Self { reports, cuts: cuts.collect() }
+    }
+
+    /// The pairs of nodes without a direct connection.
+    pub fn cuts(&self) -> impl Iterator<Item = (NodeId, NodeId)> {
+        self.cuts.keys().copied()
+    }
+
+    /// The voters that are up, of each partition in which two of them have no direct connection, with its majority.
+    #[must_use]
+    pub fn affected(&self, state: &ClusterState) -> Vec<(Vec<NodeId>, usize)> {
+        if self.cuts.is_empty() {
+            return Vec::new();
+        }
+        let partitions = state.all_voters().map(|(_, voters)| {
+            let up = voters.iter().map(|it| it.node).filter(|it| self.reports.contains_key(it));
+            (up.collect::<Vec<_>>(), voters.len() / 2 + 1)
+        });
+        let has_cut = |up: &[NodeId]| {
+            up.iter().any(|one| up.iter().any(|other| self.cuts.contains_key(&(*one, *other))))
+        };
+        partitions.filter(|(up, _)| has_cut(up)).collect()
+    }
+
+    /// How many of the [affected](Self::affected) partitions would stop if these nodes were lost.
+    #[must_use]
+    pub fn stopped(
+        &self,
+        affected: &[(Vec<NodeId>, usize)],
+        is_lost: impl Fn(NodeId) -> bool,
+    ) -> u32 {
+        let stops = |(up, majority): &&(Vec<NodeId>, usize)| {
+            self.can_elect(up, *majority, |_| false) && !self.can_elect(up, *majority, &is_lost)
+        };
+        u32::try_from(affected.iter().filter(stops).count()).unwrap_or(u32::MAX)
+    }
+
+    /// The nodes whose loss may stop affected partitions: their voters, and relays without an alternative.
+    #[must_use]
+    pub fn critical(&self, affected: &[(Vec<NodeId>, usize)]) -> BTreeSet<NodeId> {
+        let sole_relays = self.cuts.values().filter(|relays| relays.len() == 1);
+        affected.iter().map(|(up, _)| up).chain(sole_relays).flatten().copied().collect()
+    }
+
+    /// Whether some voter that is left reaches a majority.
+    fn can_elect(&self, up: &[NodeId], majority: usize, is_lost: impl Fn(NodeId) -> bool) -> bool {
+        let left = || up.iter().copied().filter(|node| !is_lost(*node));
+        let reaches = |one, other| {
+            self.cuts
+                .get(&pair(one, other))
+                .is_none_or(|relays| relays.iter().any(|it| !is_lost(*it)))
+        };
+        left().any(|leader| left().filter(|voter| reaches(leader, *voter)).count() >= majority)
+    }
+}
+
+/// A node that still gets heartbeats from one that counts as down. That one is cut off from group 0's leader, and is not
+/// to be evicted.
+#[must_use]
+pub fn witness(reports: &Reports, node: NodeId) -> Option<NodeId> {
+    let hears = |(other, report): (&NodeId, &crate::report::NodeReport)| {
+        (*other != node && report.vitals.heard.contains(&node)).then_some(*other)
+    };
+    reports.iter().find_map(hears)
+}
+
+fn pair(one: NodeId, other: NodeId) -> (NodeId, NodeId) {
+    (one.min(other), one.max(other))
+}

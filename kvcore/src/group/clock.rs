@@ -1,0 +1,85 @@
+//! What time it is for a group: the median of its voters' wall clocks, plus the partition's offset.
+
+use std::time::Duration;
+
+use super::raft_group::RaftGroup;
+use super::turn::Turn;
+use crate::ids::ReplicaId;
+use crate::level::Level;
+use crate::partition::{JITTER_MS, Stamp};
+
+/// A partition with an offset and with keys that expire logs its time when half the offset has passed, but no more often
+/// than this. A new leader would take a longer pause for a step of the clock.
+const STAMP_EVERY_MIN: Duration = Duration::from_secs(1);
+
+impl RaftGroup {
+    /// The time for the next entry; none if that is not known yet, nor below the level that has it.
+    pub fn stamp<R>(&self, turn: &Turn<'_, R>) -> Option<Stamp> {
+        let (last, elapsed) = self.last_stamp(turn);
+        let wall_ms = self.wall_ms(last.clock_ms.saturating_sub(last.ahead_ms), turn)?;
+        // A node whose view is old may follow a leader that has a newer one.
+        if turn.level < Level::NINTH && last.ahead_ms == 0 {
+            return Some(Stamp { clock_ms: wall_ms, ahead_ms: 0 });
+        }
+        Some(last.next(wall_ms, elapsed.map(|it| u64::try_from(it.as_millis()).unwrap_or(0))))
+    }
+
+    /// The newest stamp, and the time since if this leader has made it.
+    fn last_stamp<R>(&self, turn: &Turn<'_, R>) -> (Stamp, Option<Duration>) {
+        let state = &self.log().progress.state;
+        match self.stamped {
+            Some((stamp, term, at))
+                if term == self.term()
+                    && stamp.clock_ms.saturating_add(JITTER_MS) >= state.clock_ms =>
+            {
+                (stamp, Some(turn.now.since(at)))
+            }
+            _ => (Stamp { clock_ms: state.clock_ms, ahead_ms: state.offset.ahead_ms }, None),
+        }
+    }
+
+    fn wall_ms<R>(&self, before_ms: u64, turn: &Turn<'_, R>) -> Option<u64> {
+        if turn.level < Level::SECOND {
+            return None;
+        }
+        if turn.faults.own_clock() {
+            return Some(turn.clocks.own_ms(turn.now));
+        }
+        let configuration = self.configuration();
+        let node = |id: &ReplicaId| configuration.node_of(*id);
+        let (here, voters) = (node(&self.id)?, configuration.voters.iter().filter_map(node));
+        let before_ms = before_ms.max(self.log().progress.state.wall_ms());
+        turn.clocks.median_ms(here, voters, before_ms, turn.now)
+    }
+
+    /// Whether this leader should log the time although nobody writes: readers translate expiry times by the logged
+    /// offset.
+    pub fn is_stamp_due<R>(&self, turn: &Turn<'_, R>) -> bool {
+        let state = &self.log().progress.state;
+        let matters = state.has_endings() || state.offset.ahead_ms > 0;
+        if !matters || !self.is_leader() || !self.may_serve(turn) {
+            return false;
+        }
+        let (last, elapsed) = self.last_stamp(turn);
+        let pause = Duration::from_millis(last.ahead_ms / 2).max(STAMP_EVERY_MIN);
+        let is_old =
+            last.ahead_ms > 0 && state.has_endings() && elapsed.is_none_or(|it| it > pause);
+        self.stamp(turn).is_some_and(|next| is_old || next.ahead_ms != last.ahead_ms)
+    }
+
+    /// What time it is for the partition: never earlier than its log says, even if clocks were set back.
+    pub fn partition_ms<R>(&self, turn: &Turn<'_, R>) -> u64 {
+        self.stamp(turn).unwrap_or_default().clock_ms.max(self.log().progress.state.clock_ms)
+    }
+
+    /// Tells readers what time it is for the partition. While that is not known, they get the latest that it can be: they
+    /// ask for an entry with the time before they say that a value has expired.
+    pub fn show_clock<R>(&self, turn: &Turn<'_, R>) {
+        let state = &self.log().progress.state;
+        if state.has_endings() {
+            let latest = || state.offset.to_partition(turn.clocks.latest_ms(turn.now));
+            let clock_ms = self.stamp(turn).map_or_else(latest, |stamp| stamp.clock_ms);
+            self.gate.note_clock(clock_ms.max(state.clock_ms), turn.now);
+        }
+    }
+}

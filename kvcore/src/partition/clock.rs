@@ -1,0 +1,115 @@
+//! A partition's time: the wall clock plus a replicated offset.
+//!
+//! The time never goes back, or expired keys would return. When the wall clock steps back, the offset grows by as much,
+//! so the time runs on at the monotonic rate. Stored expiry times are in the partition's time. Times that clients send
+//! or receive are in wall time, and are translated by the offset.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::record::Record;
+
+/// Leaders disagree about the wall clock by less than this. The offset ignores such differences.
+pub const JITTER_MS: u64 = 1000;
+
+/// How far a partition's time is ahead of the wall clock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClockOffset {
+    /// By how many milliseconds.
+    pub ahead_ms: u64,
+    /// When it last grew, in unix milliseconds of wall time; 0 if there is no offset.
+    pub since_ms: u64,
+}
+
+impl ClockOffset {
+    /// A time of the partition as wall time. "Never" stays what it is.
+    #[must_use]
+    pub fn to_wall(self, at_ms: u64) -> u64 {
+        if at_ms == u64::MAX { at_ms } else { at_ms.saturating_sub(self.ahead_ms) }
+    }
+
+    /// A wall time as a time of the partition.
+    #[must_use]
+    pub fn to_partition(self, at_ms: u64) -> u64 {
+        at_ms.saturating_add(self.ahead_ms)
+    }
+
+    /// A stored record as clients see it.
+    #[must_use]
+    pub fn show(self, record: Record) -> Record {
+        Record { expires_at_ms: record.expires_at_ms.map(|at_ms| self.to_wall(at_ms)), ..record }
+    }
+
+    /// The same for a record's bytes. Bytes that are no record are returned as they are.
+    #[must_use]
+    pub fn show_encoded(self, stored: Bytes) -> Bytes {
+        if self.ahead_ms == 0 {
+            return stored;
+        }
+        match Record::decode(stored.clone()) {
+            Ok(record) if record.expires_at_ms.is_some() => self.show(record).encode(),
+            Ok(_) | Err(_) => stored,
+        }
+    }
+}
+
+/// The time that an entry carries.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Stamp {
+    /// The partition's time, in unix milliseconds; 0 if the leader did not know it.
+    pub clock_ms: u64,
+    /// How far that is ahead of the wall clock, in milliseconds.
+    pub ahead_ms: u64,
+}
+
+impl Stamp {
+    /// The stamp after this one, when the wall clock shows `wall_ms`. `elapsed_ms` is the monotonic time between the
+    /// two, which only the leader that made this one knows.
+    #[must_use]
+    pub fn next(self, wall_ms: u64, elapsed_ms: Option<u64>) -> Self {
+        let by_wall = wall_ms.saturating_add(self.ahead_ms);
+        let by_monotonic = self.clock_ms.saturating_add(elapsed_ms.unwrap_or(0));
+        let stepped_back = by_wall.saturating_add(JITTER_MS) < self.clock_ms;
+        // To a new leader, a step forward looks like idle time. It assumes a step only where that ends the offset, so
+        // that a clock which is set right makes nothing expire.
+        let stepped_forward = by_wall > by_monotonic.saturating_add(JITTER_MS)
+            && (elapsed_ms.is_some() || wall_ms.saturating_add(JITTER_MS) >= self.clock_ms);
+        let ahead_ms = match stepped_back || stepped_forward {
+            true => Some(by_monotonic.saturating_sub(wall_ms)).filter(|it| *it > JITTER_MS),
+            false => Some(self.ahead_ms),
+        };
+        let ahead_ms = ahead_ms.unwrap_or(0);
+        Self { clock_ms: wall_ms.saturating_add(ahead_ms), ahead_ms }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOON: u64 = 1_800_000_000_000;
+    const HOUR: u64 = 3_600_000;
+    const DAY: u64 = 24 * HOUR;
+
+    #[test]
+    fn the_offset_takes_up_steps_of_the_wall_clock_and_nothing_else() {
+        let right = Stamp { clock_ms: NOON, ahead_ms: 0 };
+        let ahead = Stamp { clock_ms: NOON + DAY, ahead_ms: DAY };
+        let cases = [
+            ("jitter", right, NOON - 900, Some(5), 0),
+            ("a leap that counts", right, NOON + DAY, Some(5), 0),
+            ("a step back", right, NOON - DAY + 50, Some(50), DAY),
+            ("a step back, seen by a new leader", right, NOON - DAY, None, DAY),
+            ("jitter while ahead", ahead, NOON + 900, Some(5), DAY),
+            ("an idle hour", ahead, NOON + HOUR, Some(HOUR), DAY),
+            ("an idle hour, seen by a new leader", ahead, NOON + HOUR, None, DAY),
+            ("an hour forward", ahead, NOON + HOUR, Some(0), DAY - HOUR),
+            ("a day forward", ahead, NOON + DAY, Some(0), 0),
+            ("a day forward, seen by a new leader", ahead, NOON + DAY + HOUR, None, 0),
+        ];
+        for (case, last, wall_ms, elapsed_ms, ahead_ms) in cases {
+            let want = Stamp { clock_ms: wall_ms + ahead_ms, ahead_ms };
+            assert_eq!(last.next(wall_ms, elapsed_ms), want, "{case}");
+        }
+    }
+}

@@ -1,0 +1,272 @@
+//! The next step for an operator. A command in it must be accepted in the state that it is given for; the simulator
+//! checks that.
+
+use kvapi::admin::{AvailabilityStatus, NodeStage, NodeStatus};
+use kvapi::upkeep::TimingStatus;
+use kvcore::cluster::{Health, returned};
+use kvcore::decisions::links::{Links, witness};
+use kvcore::report::{OTHER_NODE, Reports};
+use migration::{Phase, Plan, Stage};
+use placement::{Change, NodeId, NodeState, Redundancy};
+
+use super::in_maintenance;
+use super::plans::{grace_ends_at, name_of};
+use super::possible::{can_cancel, can_remove, can_roll_back};
+use super::verdict::{has_full_disk, is_down};
+use super::words::{all_of, sorted};
+use crate::observability::alarms::{Notice, Standing};
+use crate::view::View;
+
+/// The next step where changes are staged and nothing is known against them.
+pub const APPLY_STAGED: &str = "changes are staged: `kvctl plan show`, then `kvctl plan apply`";
+
+/// What an operator would do next; none if there is nothing to do.
+pub fn next_step(
+    view: &View,
+    nodes: &[NodeStatus],
+    availability: &AvailabilityStatus,
+    timing: &TimingStatus,
+    reports: &Reports,
+) -> Option<String> {
+    let plan = view.state.plans.iter().rev().find(|plan| !plan.is_over());
+    let elect = || "wait a few seconds: partitions are electing a leader".to_owned();
+    let is_lost = |partition: &placement::PartitionId| {
+        let survivor = view.state.survivor(*partition).map(|(survivor, _)| survivor.member);
+        let mut replicas = view.state.voters(*partition).into_iter().chain(survivor);
+        replicas.all(|replica| view.state.is_barred(replica.node))
+    };
+    let lost = || {
+        "partitions have no replica left: `kvctl recover --restart-empty` restarts them without keys".to_owned()
+    };
+    let left_out = || {
+        let mut alarms =
+            nodes.iter().filter_map(|node| node.info.as_ref()).flat_map(|it| &it.alarms);
+        Some(alarms.find(|it| it.code == Notice::DataLeftOut.code())?.detail.clone())
+    };
+    let evicted = view.state.barred_members().len();
+    let has_evicted_owners = evicted == view.state.ring.nodes().len();
+    let is_evicting = evicted > 0 && !has_evicted_owners;
+    let evict = || "wait a few seconds: evicted nodes are being removed from the ring".to_owned();
+    let refill = || "start more nodes, then `kvctl join`: the owners were evicted".to_owned();
+    left_out()
+        .or_else(|| reconnect(view, nodes, reports))
+        .or_else(|| restart(view, nodes, availability, reports))
+        .or_else(|| availability.without_majority.iter().any(is_lost).then(lost))
+        .or_else(|| fix_network(view, reports))
+        .or_else(|| slow_down(timing))
+        .or_else(|| (availability.partitions_electing > 0).then(elect))
+        .or_else(|| free_space(nodes))
+        .or_else(|| correct(nodes, "history-differs"))
+        .or_else(|| plan.and_then(|plan| plan_step(view, plan)))
+        .or_else(|| is_evicting.then(evict))
+        .or_else(|| staged(view))
+        .or_else(|| correct(nodes, Standing::RegistrationRefused.code()))
+        .or_else(|| end_maintenance(view))
+        .or_else(|| grow(nodes, &view.ring.redundancy()))
+        .or_else(|| has_evicted_owners.then(refill))
+        .or_else(|| plan.and_then(|plan| grace(view, plan)))
+}
+
+/// A node that seems down and is not.
+fn reconnect(view: &View, nodes: &[NodeStatus], reports: &Reports) -> Option<String> {
+    let (node, by) = nodes.iter().find_map(|node| Some((node, witness(reports, node.id)?)))?;
+    let (name, by) = (&node.name, name_of(view, by));
+    let is_missed = node.info.is_none();
+    is_missed.then(|| {
+        format!("fix the network of {name}: it is up, but only some nodes reach it, such as {by}")
+    })
+}
+
+fn fix_network(view: &View, reports: &Reports) -> Option<String> {
+    let links = Links::of(reports);
+    let pairs =
+        links.cuts().map(|(one, other)| all_of(sorted([one, other].map(|it| name_of(view, it)))));
+    let pairs = sorted(pairs);
+    let more = match pairs.len() {
+        0 | 1 => String::new(),
+        2 => ", and between one more pair of nodes".to_owned(),
+        count => format!(", and between {} more pairs of nodes", count - 1),
+    };
+    Some(format!("fix the network between {}{more}", pairs.first()?))
+}
+
+fn slow_down(timing: &TimingStatus) -> Option<String> {
+    Some(format!("{}: fix that, or run `{}`", timing.slow.first()?, timing.recommended_command()?))
+}
+
+/// Nodes that are down come first, unless they are being given up: they are why the rest does not go on.
+fn restart(
+    view: &View,
+    nodes: &[NodeStatus],
+    availability: &AvailabilityStatus,
+    reports: &Reports,
+) -> Option<String> {
+    let open = view.state.plans.iter().filter(|plan| !plan.is_over());
+    let changes = open.flat_map(|plan| &plan.changes).chain(&view.state.draft);
+    let needed = view.state.waited_for();
+    let given_up = changes.filter_map(given_up).filter(|node| !needed.contains(node));
+    let given_up: Vec<NodeId> = given_up.collect();
+    let is_missed = |node: &&NodeStatus| {
+        is_down(node) && node.stage != NodeStage::Replacement && !given_up.contains(&node.id)
+    };
+    let is_up = |node: NodeId| view.node(node).is_some_and(|it| it.health == Health::Up);
+    let is_succeeded = |node: &NodeStatus| view.state.successor(node.id).is_some_and(is_up);
+    let (succeeded, down): (Vec<&NodeStatus>, Vec<_>) =
+        nodes.iter().filter(is_missed).partition(|node| is_succeeded(node));
+    let clear = if view.state.draft.is_empty() { "" } else { "`kvctl plan clear` and " };
+    let replace = |name| format!("{clear}`kvctl replace {name} --now`");
+    // Spares hold nothing, and can wait.
+    let can_wait = down.iter().all(|node| node.state == NodeState::Spare);
+    if let Some(NodeStatus { name, .. }) = succeeded.first().filter(|_| can_wait) {
+        return Some(format!("a new {name} is ready to replace the dead one: {}", replace(name)));
+    }
+    let first = down.first()?;
+    let start = format!("restart {}", all_of(down.iter().map(|node| &node.name)));
+    let name = &first.name;
+    if down.len() > 1 && down.len() + 1 == nodes.len() {
+        let here = nodes.iter().find(|node| node.info.is_some()).map(|node| &node.name)?;
+        return Some(format!("{here} cannot reach any other node: query another node, or {start}"));
+    }
+    let mut reasons = reports.values().filter_map(|report| report.unreachable.get(&first.id));
+    let is_displaced = reasons.any(|reason| reason.contains(OTHER_NODE));
+    Some(match first.stage {
+        // A majority has to be back before anything else helps.
+        _ if availability.partitions_without_leader > availability.partitions_electing
+            || !availability.can_change_membership =>
+        {
+            let disks = if down.len() == 1 { "its disk is" } else { "their disks are" };
+            format!("{start}; if {disks} lost, `kvctl recover`")
+        }
+        _ if !availability.is_full || down.len() > 1 => start,
+        NodeStage::Member if is_displaced => {
+            format!(
+                "a new node has started at the address of {name}: wait ten seconds, then check its log"
+            )
+        }
+        NodeStage::Member => format!(
+            "{start}; if its disk is lost, start it with a new, empty data directory, then {}",
+            replace(name)
+        ),
+        _ if view.state.plans.iter().any(can_cancel) => {
+            format!("{start}, or `kvctl migrate cancel`")
+        }
+        _ if can_remove(view, first.id) => format!("{start}, or remove it: `kvctl remove {name}`"),
+        _ => start,
+    })
+}
+
+/// Full disks: writes stop when there are more of them.
+fn free_space(nodes: &[NodeStatus]) -> Option<String> {
+    let full: Vec<_> = nodes.iter().filter(has_full_disk).map(|node| &node.name).collect();
+    (!full.is_empty()).then(|| format!("free disk space on {}", all_of(full)))
+}
+
+fn given_up(change: &Change) -> Option<NodeId> {
+    match change {
+        Change::Remove(node)
+        | Change::Replace { old: node, new: _ }
+        | Change::ReplaceLost { old: node, new: _ } => Some(*node),
+        Change::Join(_) | Change::Drain(_) | Change::Reweight { .. } | Change::Rezone { .. } => {
+            None
+        }
+    }
+}
+
+/// What to do about a plan that has not ended.
+fn plan_step(view: &View, plan: &Plan) -> Option<String> {
+    let blocked = plan.moves.iter().any(|moved| matches!(moved.stage, Stage::Blocked { .. }));
+    let id = plan.id;
+    match plan.phase {
+        _ if blocked => Some(format!("moves of plan {id} are blocked: `kvctl migrate why`")),
+        Phase::Moving | Phase::Published { .. } if plan.paused => {
+            Some(format!("plan {id} is paused: `kvctl migrate resume`"))
+        }
+        Phase::Moving if view.state.settings.copy_rate(&plan.changes) == 0 => Some(format!(
+            "transfers of plan {id} are paused: `kvctl migrate throttle --bytes-per-second 64MiB`"
+        )),
+        Phase::Moving => Some(format!("plan {id} is in progress: `kvctl migrate watch`")),
+        Phase::Published { .. } if is_in_grace(view, plan) => None,
+        Phase::Published { .. } if grace_ends_at(view, plan).is_some() => {
+            Some(format!("plan {id} is switching to the new ring: `kvctl migrate watch`"))
+        }
+        Phase::Published { .. } => {
+            Some(format!("plan {id} is finishing: `kvctl migrate watch --wait`"))
+        }
+        Phase::Finished { .. } | Phase::Aborted { .. } => None,
+    }
+}
+
+fn is_in_grace(view: &View, plan: &Plan) -> bool {
+    plan.is_serving() && grace_ends_at(view, plan).is_some()
+}
+
+/// Nothing has to be done while old copies are kept; what can be done are opposite things.
+fn grace(view: &View, plan: &Plan) -> Option<String> {
+    let until = grace_ends_at(view, plan).filter(|_| plan.is_serving()).map(kvapi::moment::utc)?;
+    let back = match can_roll_back(view, plan) {
+        true => ", `kvctl migrate rollback` returns to the previous ring",
+        false => "",
+    };
+    Some(format!(
+        "none; old replicas are kept until {until} (`kvctl migrate end-grace` deletes them{back})"
+    ))
+}
+
+fn staged(view: &View) -> Option<String> {
+    if let Some(node) = returned(&view.state, &view.state.draft) {
+        let name = name_of(view, node);
+        return Some(format!("{name} is back, and its removal is staged: `kvctl plan clear`"));
+    }
+    let has_left = |node| {
+        view.state.ring.topology().get(node).is_none()
+            && (view.node(node).is_none() || view.state.is_barred(node))
+    };
+    let mut named = view.state.draft.iter().flat_map(Change::nodes);
+    if let Some(node) = named.find(|node| has_left(*node)) {
+        return Some(format!(
+            "a staged change names {}, which has left: `kvctl plan clear`",
+            name_of(view, node)
+        ));
+    }
+    let is_staged = !view.state.draft.is_empty();
+    is_staged.then(|| APPLY_STAGED.to_owned())
+}
+
+/// A member that was started with settings that it cannot have, or with data of another history.
+fn correct(nodes: &[NodeStatus], code: &str) -> Option<String> {
+    nodes.iter().find_map(|node| {
+        let alarms = &node.info.as_ref()?.alarms;
+        let refused = alarms.iter().find(|it| it.code == code)?;
+        Some(format!("{}: {}", node.name, refused.detail))
+    })
+}
+
+fn end_maintenance(view: &View) -> Option<String> {
+    let name = in_maintenance(view).into_iter().next()?;
+    Some(format!("{name} is in maintenance: `kvctl node maintenance off {name}` when you are done"))
+}
+
+/// Spares to use, and nodes that are missing.
+fn grow(nodes: &[NodeStatus], redundancy: &Redundancy) -> Option<String> {
+    let is_spare =
+        |node: &&NodeStatus| node.stage == NodeStage::Spare && node.state == NodeState::Spare;
+    let spares: Vec<_> = nodes.iter().filter(is_spare).collect();
+    match spares.as_slice() {
+        [] if redundancy.under_replicated => Some(format!(
+            "start more nodes, then `kvctl join`: the replication factor is {}",
+            redundancy.replication_factor
+        )),
+        [] if redundancy.fewer_zones_than_replicas => Some(
+            "start nodes in another zone: a zone holds several replicas of the same partition"
+                .to_owned(),
+        ),
+        [] => None,
+        [node] => {
+            Some(format!("{} holds no data yet: `kvctl join {} --now`", node.name, node.name))
+        }
+        spares => Some(format!(
+            "{} nodes hold no data yet: `kvctl join --all-spares --now`",
+            spares.len()
+        )),
+    }
+}

@@ -1,0 +1,43 @@
+//! Whether the cluster would accept a command. Advice names only commands that it would.
+
+use kvcore::cluster::rollback_order;
+use migration::{Plan, PlanKind};
+use placement::{Change, NodeId};
+
+use crate::view::View;
+
+/// Whether `migrate cancel` would end a plan. An automatic repair would only begin again.
+pub fn can_cancel(plan: &Plan) -> bool {
+    plan.is_moving() && plan.kind != PlanKind::Repair
+}
+
+/// Whether `migrate rollback` would undo a plan now. There is no way back to a ring with nodes that were removed.
+pub fn can_roll_back(view: &View, plan: &Plan) -> bool {
+    let is_current = view.state.current_plan().is_some_and(|current| current.id == plan.id);
+    is_current && plan.is_serving() && rollback_order(&view.state, plan.id, 0).is_ok()
+}
+
+/// Whether `remove` would evict a node. With other staged changes, that depends on the whole plan.
+pub fn can_remove(view: &View, node: NodeId) -> bool {
+    let state = &view.state;
+    let may_leave = match state.ring.topology().get(node) {
+        Some(_) => state.ring.nodes().len() > 1,
+        None => !state.plans.iter().any(|it| it.is_moving() && it.topology.get(node).is_some()),
+    };
+    may_leave && state.nodes.contains_key(&node) && state.is_down(node) && state.draft.is_empty()
+}
+
+/// Whether the ring would keep its replicas and zones without a member.
+pub fn can_drain(view: &View, node: NodeId) -> bool {
+    let Some(leaving) = view.state.ring.topology().get(node) else { return false };
+    let (members, redundancy) = (view.state.ring.nodes(), view.ring.redundancy());
+    let replicas = redundancy.replication_factor;
+    let has_neighbour = members.iter().any(|it| it.id != node && it.zone == leaving.zone);
+    members.len() > usize::from(replicas)
+        && (has_neighbour || redundancy.zones_total > u32::from(replicas))
+}
+
+/// Whether a staged change names a node.
+pub fn is_staged(view: &View, node: NodeId) -> bool {
+    view.state.draft.iter().flat_map(Change::nodes).any(|named| named == node)
+}

@@ -1,0 +1,132 @@
+//! Connections through a third node, for two nodes that cannot reach each other.
+//!
+//! The dialling node greets a relay and names the target. The relay connects to the target, confirms, and from then on
+//! copies bytes both ways. The two ends then set up TLS, greet and meet as on a direct connection. So a relay can
+//! neither read nor forge what passes, and nothing above the transport knows of it.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use futures_util::future::select_ok;
+use kvcore::Level;
+use kvcore::cluster::{Health, NodeRecord};
+use metrics::counter;
+use placement::NodeId;
+use rand::seq::SliceRandom;
+use tokio::io::copy_bidirectional_with_sizes;
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+
+use super::admission::Wire;
+use super::halves::socket_of;
+use super::hello::{Channel, ConnectError, Greeted, connect, dial, greet_over, meet};
+use crate::identity::admission::Pass;
+use crate::identity::local::LocalNode;
+use crate::view::View;
+
+/// Connections that a node relays. With two of three zones of 40 nodes cut from each other, each relay has 160.
+const RELAYED_MAX: usize = 512;
+/// Relays that are asked at a time.
+const ASKED_MAX: usize = 4;
+/// Bytes that are copied at a time, in each direction.
+const BUFFER_BYTES: usize = 32 << 10;
+
+/// Draws relays for `target` from the nodes that this one `reaches` directly: the one that worked `last`, one of a third
+/// zone, since links tend to fail between zones, and any others.
+pub(super) fn choose(
+    local: &LocalNode,
+    target: NodeId,
+    reaches: impl Fn(NodeId) -> bool,
+    last: Option<NodeId>,
+) -> Option<Vec<NodeId>> {
+    let view = local.view().load().filter(|view| view.state.level >= Level::NINTH)?;
+    // Of two nodes that are cut from each other, at most one is down for that. It is the one that dials first.
+    let target = &view.node(target).filter(|it| it.health != Health::Down)?.registration;
+    let may_relay = |it: &&NodeRecord| {
+        let id = it.registration.id;
+        id != local.id() && id != target.id && it.health != Health::Down && reaches(id)
+    };
+    let mut all: Vec<_> =
+        view.state.nodes.values().filter(may_relay).map(|it| &it.registration).collect();
+    all.shuffle(&mut rand::rng());
+    let is_third = |zone| zone != &target.zone && zone != &local.registration().zone;
+    let third = all.iter().find(|it| is_third(&it.zone)).map(|it| it.id);
+    all.sort_by_key(|it| Some(it.id) != last && Some(it.id) != third);
+    (!all.is_empty()).then(|| all.iter().take(ASKED_MAX).map(|it| it.id).collect())
+}
+
+/// Connects to `target` through the first of some relays that reaches it.
+pub(super) async fn dial_through(
+    local: &LocalNode,
+    relays: &[NodeId],
+    target: NodeId,
+    channel: Channel,
+) -> Result<Greeted, ConnectError> {
+    let (address, used) = (address_of(local, target)?, Mutex::new(None));
+    let connect = || async {
+        let tunnels = relays.iter().map(|relay| Box::pin(tunnel(local, *relay, target)));
+        let ((relay, socket), _others) = select_ok(tunnels).await?;
+        *used.lock().unwrap_or_else(PoisonError::into_inner) = Some(relay);
+        Ok(socket)
+    };
+    let wire = greet_over(local, &address, (Some(target), channel), connect).await?;
+    let relay = used.into_inner().unwrap_or_else(PoisonError::into_inner);
+    Ok(Greeted { relay, ..meet(local, &address, wire).await? })
+}
+
+async fn tunnel(
+    local: &LocalNode,
+    relay: NodeId,
+    target: NodeId,
+) -> Result<(NodeId, TcpStream), ConnectError> {
+    let address = address_of(local, relay)?;
+    let mut wire = dial(local, &address, Some(relay), Channel::Relay(target)).await?.wire;
+    wire.receive::<()>(local).await.map_err(|source| ConnectError::Protocol { address, source })?;
+    Ok((relay, into_socket(wire)))
+}
+
+/// The connections that this node relays for others. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(super) struct Relays(Arc<Semaphore>);
+
+impl Relays {
+    /// They get an eighth of the process's `descriptors`, two each.
+    pub fn new(descriptors: Option<u64>) -> Self {
+        let share = descriptors.and_then(|limit| usize::try_from(limit / 16).ok());
+        Self(Arc::new(Semaphore::new(share.unwrap_or(usize::MAX).min(RELAYED_MAX))))
+    }
+
+    /// Relays a connection between two nodes of the directory until it ends. Closes it if that is not possible.
+    pub async fn serve(self, local: LocalNode, mut wire: Wire, mut pass: Pass, target: NodeId) {
+        let is_member =
+            |view: &View, node| view.node(node).is_some() && !view.state.is_barred(node);
+        let may_relay = |view: &View| is_member(view, wire.node) && is_member(view, target);
+        if target == local.id() || !local.view().with(|view| view.is_some_and(may_relay)) {
+            return;
+        }
+        let (Ok(_permit), Ok(address)) = (self.0.try_acquire(), address_of(&local, target)) else {
+            return;
+        };
+        let Ok(mut to) = connect(&address).await else { return };
+        if wire.send(&local, &()).await.is_err() {
+            return;
+        }
+        counter!("ringkv_peer_connections_relayed_total").increment(1);
+        let mut from = into_socket(wire);
+        tokio::select! {
+            () = pass.revoked() => {}
+            _ = copy_bidirectional_with_sizes(&mut from, &mut to, BUFFER_BYTES, BUFFER_BYTES) => {}
+        }
+    }
+}
+
+fn address_of(local: &LocalNode, node: NodeId) -> Result<String, ConnectError> {
+    let known = |view: Option<&View>| Some(view?.node(node)?.registration.peer_address.clone());
+    local
+        .claimed_address(node)
+        .or_else(|| local.view().with(known))
+        .ok_or(ConnectError::UnknownNode { node })
+}
+
+fn into_socket(wire: Wire) -> TcpStream {
+    socket_of(wire.reader.into_source(), wire.writer)
+}

@@ -1,0 +1,72 @@
+//! Which peers cannot be reached directly, why, and through whom they are reached instead.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use placement::NodeId;
+
+/// How the last attempt to connect to each peer went, unless it made a direct connection. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Troubles {
+    by_node: Arc<Mutex<BTreeMap<NodeId, Trouble>>>,
+}
+
+#[derive(Debug)]
+enum Trouble {
+    Unreachable { reason: String, since: Instant },
+    Relayed { by: NodeId },
+}
+
+impl Troubles {
+    /// The peers that cannot be reached at all, and why.
+    pub fn list(&self) -> BTreeMap<NodeId, String> {
+        let unreachable = |(node, trouble): (&NodeId, &Trouble)| match trouble {
+            Trouble::Unreachable { reason, .. } => Some((*node, reason.clone())),
+            Trouble::Relayed { .. } => None,
+        };
+        self.lock().iter().filter_map(unreachable).collect()
+    }
+
+    /// The peers that are reached through another node, each with that relay.
+    pub fn relayed(&self) -> BTreeMap<NodeId, NodeId> {
+        let relayed = |(node, trouble): (&NodeId, &Trouble)| match trouble {
+            Trouble::Unreachable { .. } => None,
+            Trouble::Relayed { by } => Some((*node, *by)),
+        };
+        self.lock().iter().filter_map(relayed).collect()
+    }
+
+    /// Whether nothing is known against a direct connection to a peer.
+    pub fn is_direct(&self, node: NodeId) -> bool {
+        !self.lock().contains_key(&node)
+    }
+
+    /// For how long all attempts have failed.
+    pub fn lasted(&self, node: NodeId) -> Duration {
+        match self.lock().get(&node) {
+            Some(Trouble::Unreachable { since, .. }) => since.elapsed(),
+            Some(Trouble::Relayed { .. }) | None => Duration::ZERO,
+        }
+    }
+
+    /// Notes that a peer is reached directly, or is not missed.
+    pub fn clear(&self, node: NodeId) {
+        self.lock().remove(&node);
+    }
+
+    /// Notes an attempt that failed.
+    pub fn note_failure(&self, node: NodeId, reason: String) {
+        let since = Instant::now().checked_sub(self.lasted(node)).unwrap_or_else(Instant::now);
+        self.lock().insert(node, Trouble::Unreachable { reason, since });
+    }
+
+    /// Notes that a peer is reached through another node.
+    pub fn note_relay(&self, node: NodeId, by: NodeId) {
+        self.lock().insert(node, Trouble::Relayed { by });
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Trouble>> {
+        self.by_node.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
