@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -22,7 +21,7 @@ use super::manifest;
 use super::no_room;
 use super::options::{self, StorageSettings};
 use super::outdated;
-use super::read_point::ReadPoint;
+use super::read_point::{ReadPoint, Readers};
 use super::snapshot::{self, SnapshotDirectory};
 use super::sweep::Deleted;
 use super::synced;
@@ -45,7 +44,7 @@ pub(super) struct Inner {
     pub(super) read: ReadOptions,
     pub(super) read_cached: ReadOptions,
     /// How many [`ReadPoint`]s there are.
-    pub(super) read_points: AtomicUsize,
+    pub(super) readers: Readers,
     pub(super) snapshots: SnapshotDirectory,
     /// Held while a copy becomes data, or stops to be wanted, and while the mark of the manifest is moved.
     pub(super) incoming: Mutex<()>,
@@ -132,7 +131,7 @@ impl Database {
                 write: options::write(),
                 read: ReadOptions::default(),
                 read_cached,
-                read_points: AtomicUsize::new(0),
+                readers: Readers::default(),
                 snapshots,
                 incoming: Mutex::new(()),
                 marking: Mutex::new(()),

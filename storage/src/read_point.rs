@@ -4,7 +4,8 @@
 //! exactly one applied index, and reads it on another; so the snapshot has to be owned, which takes
 //! `unsafe` code.
 
-use std::sync::atomic::Ordering;
+use std::collections::BTreeSet;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -18,12 +19,43 @@ use super::database::Database;
 use super::error::StorageError;
 use super::keys::{self, Family, KeyRange, MetaKey};
 
+/// A moment among the read points: those that were taken before it may see what has been deleted by then.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Mark(u64);
+
+/// The read points that are open.
+#[derive(Debug, Default)]
+pub(super) struct Readers(Mutex<(Mark, BTreeSet<Mark>)>);
+
+impl Readers {
+    /// The present moment.
+    pub fn mark(&self) -> Mark {
+        self.lock().0
+    }
+
+    /// Whether a read point is open that was taken before a moment.
+    pub fn any_before(&self, mark: Mark) -> bool {
+        self.lock().1.first().is_some_and(|oldest| *oldest < mark)
+    }
+
+    fn open(&self) -> Mark {
+        let (next, open) = &mut *self.lock();
+        open.insert(*next);
+        std::mem::replace(next, Mark(next.0 + 1))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, (Mark, BTreeSet<Mark>)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// The store as it was at one point of its history. Holding one keeps old versions on disk, so it
 /// is held for one scan and dropped.
 pub struct ReadPoint {
     // Declared before the handle, so that it is released while the store is still open.
     snapshot: Snapshot<'static>,
     database: Database,
+    taken: Mark,
 }
 
 impl std::fmt::Debug for ReadPoint {
@@ -34,21 +66,21 @@ impl std::fmt::Debug for ReadPoint {
 
 impl Drop for ReadPoint {
     fn drop(&mut self) {
-        self.database.inner.read_points.fetch_sub(1, Ordering::SeqCst);
+        self.database.inner.readers.lock().1.remove(&self.taken);
     }
 }
 
 impl ReadPoint {
     #[expect(unsafe_code, reason = "an owned snapshot needs the lifetime of its store erased")]
     pub(super) fn new(database: &Database) -> Self {
+        let taken = database.inner.readers.open();
         let snapshot: Snapshot<'_> = database.inner.db.snapshot();
         // SAFETY: the snapshot borrows `Inner::db`, which stays at its address behind the `Arc` that
         // `database` holds. The handle is in the same struct, is never replaced, and is dropped after
         // the snapshot because it is declared after it. The snapshot is private and everything read
         // through it borrows `self`, so that no `'static` borrow leaves this module.
         let snapshot = unsafe { std::mem::transmute::<Snapshot<'_>, Snapshot<'static>>(snapshot) };
-        database.inner.read_points.fetch_add(1, Ordering::SeqCst);
-        Self { snapshot, database: database.clone() }
+        Self { snapshot, database: database.clone(), taken }
     }
 
     /// Record and progress of a group's replica, from the same point; `None` if it is not here.

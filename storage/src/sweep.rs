@@ -1,6 +1,5 @@
 //! Giving back the space of data that will not be read any more.
 
-use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use placement::PartitionId;
 use super::database::Database;
 use super::error::StorageError;
 use super::keys::{self, Family, KeyRange};
-use super::read_point::look_options;
+use super::read_point::{Mark, look_options};
 use super::snapshot;
 
 /// What is left of a deleted range and not worth a compaction of its own: it goes with the next
@@ -28,6 +27,8 @@ pub(super) struct Deleted {
     range: KeyRange,
     /// Somebody read an older state when it was deleted, so its files are still there.
     has_files: bool,
+    /// When it was deleted.
+    at: Mark,
 }
 
 /// Deleted ranges that are compacted as one.
@@ -43,18 +44,21 @@ impl Database {
     /// Gives the space of an ended replica's log back with the next [`Database::reclaim_deleted`].
     pub fn reclaim_log(&self, group: GroupId) {
         let (family, range) = (Family::Log, keys::log_of(group));
-        self.reclaim_later(Deleted { family, range, has_files: false });
+        self.reclaim_later(Deleted {
+            family,
+            range,
+            has_files: false,
+            at: self.inner.readers.mark(),
+        });
     }
 
     /// Gives the space back of what was deleted. Blocks for as long as the compaction of what is
     /// left takes. Stops between two compactions when `go_on` says no; the rest waits for the next
     /// call.
     pub fn reclaim_deleted(&self, mut go_on: impl FnMut() -> bool) {
-        // What a read point still sees stays on disk; it is over soon.
-        if self.is_read() {
-            return;
-        }
-        let mut taken = std::mem::take(&mut *self.to_reclaim());
+        // What a read point still sees stays on disk. Later ones do not see it, however many there are.
+        let is_unseen = |deleted: &mut Deleted| !self.inner.readers.any_before(deleted.at);
+        let mut taken: Vec<Deleted> = self.to_reclaim().extract_if(.., is_unseen).collect();
         for deleted in taken.iter_mut().filter(|deleted| deleted.has_files) {
             self.drop_files(deleted);
         }
@@ -63,7 +67,7 @@ impl Database {
         taken.retain(|deleted| self.table_bytes(deleted.family, &deleted.range) > leftover_max);
         let is_sound = self.damaged_files().is_empty();
         for joined in self.joined(taken) {
-            match is_sound && !self.is_read() && go_on() {
+            match is_sound && go_on() {
                 // Of a log, whole files must not go: a later replica of its group may have written there.
                 true => self.compact(joined.family, &joined.span, None),
                 // As they were deleted: what lies between joined ranges was not.
@@ -88,7 +92,7 @@ impl Database {
     }
 
     pub(super) fn is_read(&self) -> bool {
-        self.inner.read_points.load(Ordering::SeqCst) > 0
+        self.inner.readers.any_before(self.inner.readers.mark())
     }
 
     /// Deletes the files of a generation that somebody still read when it was deleted. They go without
@@ -96,7 +100,7 @@ impl Database {
     /// RocksDB takes no write after that. The number of a generation that was swept while the node
     /// runs is not used again until it stops.
     fn drop_files(&self, deleted: &mut Deleted) {
-        match self.delete_data(&deleted.range) {
+        match self.delete_data_unless(&deleted.range, false) {
             Ok(files_went) => deleted.has_files = !files_went,
             Err(error) => tracing::warn!(%error, "cannot remove the files of deleted data"),
         }
@@ -144,7 +148,8 @@ impl Database {
             // Most installations follow one that never held a record.
             if self.has_records(&range) {
                 let has_files = !self.delete_data(&range)?;
-                self.reclaim_later(Deleted { family: Family::Data, range, has_files });
+                let at = self.inner.readers.mark();
+                self.reclaim_later(Deleted { family: Family::Data, range, has_files, at });
             }
         }
         Ok(())
@@ -165,16 +170,19 @@ impl Database {
     /// Makes the data of an installation unreadable, cheaply: whole files go at once, the rest is
     /// covered by a range deletion. Returns whether the files went.
     pub(super) fn delete_data(&self, range: &KeyRange) -> Result<bool, StorageError> {
+        // A read point that is taken after this look knows that the generation is not current.
+        self.delete_data_unless(range, self.is_read())
+    }
+
+    /// The same. Files go without regard to read points, so they stay if the range `is_seen` by one.
+    fn delete_data_unless(&self, range: &KeyRange, is_seen: bool) -> Result<bool, StorageError> {
         let KeyRange { from, to } = range;
         let data = self.family(Family::Data);
         // In this order: a file that goes may hold the deletion of records in a lower level, so the
         // range deletion has to be newer than the removal of files.
-        // And only while nobody reads an older state: files go without regard to snapshots. A read
-        // point that is taken after this look knows that the generation is not current.
-        let is_unread = !self.is_read();
         // Only a compaction records which blobs became garbage, so with blobs files go only if one may be damaged.
         let has_blobs = self.has_blobs();
-        if is_unread && (!has_blobs || self.has_damage()) {
+        if !is_seen && (!has_blobs || self.has_damage()) {
             if has_blobs {
                 self.rewrite_blobs_later();
             }
@@ -189,7 +197,7 @@ impl Database {
             .db
             .write_opt(batch, &self.inner.write)
             .map_err(StorageError::engine("deleting a generation"))?;
-        Ok(is_unread)
+        Ok(!is_seen)
     }
 }
 
@@ -224,7 +232,7 @@ mod tests {
 
     fn deleted(from: u8, to: u8) -> Deleted {
         let range = KeyRange { from: vec![from], to: vec![to] };
-        Deleted { family: Family::Data, range, has_files: false }
+        Deleted { family: Family::Data, range, has_files: false, at: Mark::default() }
     }
 
     fn spans(joined: &[Joined]) -> Vec<(u8, u8, usize)> {

@@ -290,11 +290,12 @@ impl Compactor {
         /// Time for RocksDB's background thread to delete a file.
         const DELETION: Duration = Duration::from_secs(1);
         const POLL: Duration = Duration::from_millis(100);
-        let began = Instant::now();
+        let readers = &self.database.inner.readers;
+        let (began, mark) = (Instant::now(), readers.mark());
         while file.exists() {
             self.check_obstacles()?;
             self.database.discard_incomplete_blob_files()?;
-            if began.elapsed() > DELETION && !self.database.is_read() {
+            if began.elapsed() > DELETION && !readers.any_before(mark) {
                 self.database.delete_obsolete_files();
                 return Ok(!file.exists());
             }

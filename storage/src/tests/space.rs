@@ -86,6 +86,20 @@ fn data_that_is_still_in_memory_or_under_a_read_point_is_given_back_too() {
 }
 
 #[test]
+fn a_read_point_does_not_keep_what_was_deleted_before_it() {
+    let mut fixture = Fixture::with_replica(2);
+    filled(&mut fixture, 1);
+    fixture.flush();
+    let earlier = fixture.database.read_point();
+    sweep(&fixture.database, PARTITION, Generation(1)).unwrap();
+    let _later = fixture.database.read_point();
+    drop(earlier);
+    fixture.database.reclaim_deleted(|| true);
+    assert!(!fixture.database.has_deleted());
+    wait_until_small(fixture.directory.path(), EMPTY_MAX);
+}
+
+#[test]
 fn a_sweep_that_a_crash_prevented_happens_at_the_next_start() {
     let mut fixture = Fixture::with_replica(2);
     filled(&mut fixture, 1);
