@@ -15,6 +15,7 @@ use kvapi::{
 use placement::{NodeId, NodeName, NodeState, PartitionId, Ring};
 use serde::Serialize;
 
+use crate::capacity;
 use crate::commands::plan::bytes;
 use crate::commands::status::{catching_up, zones_achieved};
 use crate::exit::{Exit, Failure};
@@ -140,8 +141,12 @@ fn partitions(status: &ClusterStatus) -> Line {
         let more = if stuck.len() > first.len() { ", ..." } else { "" };
         text.push_str(&format!("; partitions without a majority: {}{more}", first.join(", ")));
     }
-    let complaint = (Verdict::Fail, text);
-    let complaints = if lost == 0 { vec![] } else { vec![complaint] };
+    let mut complaints = if lost == 0 { vec![] } else { vec![(Verdict::Fail, text)] };
+    let members = status.nodes.iter().filter(|node| node.replicas > 0).count();
+    let stored = answers(status).fold(0, |sum, (_, info)| info.data_bytes.saturating_add(sum));
+    let replicas = members.min(status.replication_factor.into()).max(1) as u64;
+    complaints
+        .extend(capacity::outgrown(all, members, stored / replicas).map(|it| (Verdict::Warn, it)));
     Line::new("partitions", &complaints, format!("all {all} have a leader"))
 }
 

@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use kvapi::{Client, ClientError, InitRequest, RedundancyStatus};
 use placement::TokenPolicy;
 
+use crate::capacity;
 use crate::commands::migrate::throttle;
 use crate::credentials::Credentials;
 use crate::exit::{Exit, Failure};
@@ -94,6 +95,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if let Some(warning) = zone_warning(&answer.redundancy, copies) {
         output::note(&warning);
     }
+    output::note(&format!("note: {}", capacity::describe(args.partitions)));
     match globals.output {
         Format::Json => output::json(&answer),
         Format::Table => {
