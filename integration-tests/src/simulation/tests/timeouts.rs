@@ -82,10 +82,15 @@ fn a_leader_that_misses_a_shorter_timeout_is_waited_for() {
     assert_ne!(stage.world.leader(GroupId::CLUSTER), Some(leader));
     stage.isolate(leader);
     stage.set_timeout(SHORT_MS);
-    assert!(stage.holds_lease(leader));
+    let followers = stage.followers();
+    stage.until("both followers to know it", |world| {
+        let timeout = |node: &usize| world.view_of(*node)?.settings.election_timeout_ms;
+        followers.iter().all(|node| timeout(node) == Some(SHORT_MS))
+    });
     // A restart makes a follower forget its promise, but not how long that may be.
     stage.run(MOMENT);
-    for follower in stage.followers() {
+    assert!(stage.holds_lease(leader));
+    for follower in followers {
         stage.world.crash(follower, 0, MILLIS);
     }
     stage.await_successor(leader);
