@@ -208,6 +208,7 @@ impl Disk {
             bytes: 1,
             checksum: 1,
             system_chunks: 0,
+            is_streamed: false,
             tenures: record.tenures.clone(),
         };
         Some(BuiltSnapshot { position: progress.applied, manifest })

@@ -261,6 +261,7 @@ impl Large {
             chunks: 1,
             bytes: self.size.bytes >> self.size.partition_bits,
             checksum: 0,
+            is_streamed: false,
         };
         Some(BuiltSnapshot { position: table.progress.applied, manifest })
     }
@@ -283,6 +284,10 @@ impl Large {
             PeerMessage::GroupHeartbeats { sent: _, heartbeats: groups }
             | PeerMessage::GroupHeartbeatAnswers { sent: _, answers: groups } => {
                 ("group heartbeats", of(codec::encode(groups)) + 8)
+            }
+            PeerMessage::SleepHeartbeat(beat) => ("group heartbeats", of(codec::encode(beat))),
+            PeerMessage::SleepResponse(response) => {
+                ("group heartbeats", of(codec::encode(response)))
             }
             PeerMessage::Heartbeat(heartbeat) => ("heartbeats", of(codec::encode(heartbeat))),
             PeerMessage::View(state) => {

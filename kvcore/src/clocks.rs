@@ -27,6 +27,9 @@ const LEAP_COUNTS_AFTER: Duration = Duration::from_secs(60);
 /// A step is reported for this time.
 const STEP_REPORTED_FOR: Duration = Duration::from_secs(3600);
 
+/// A clock has shifted when it is this far from where it was at its last shift.
+const SHIFT_MS: u128 = 250;
+
 /// Within this time all nodes that live have told what time it is.
 const ROUND: Duration = Duration::from_secs(2);
 /// Clocks that are right differ by less.
@@ -82,6 +85,9 @@ pub(crate) struct Clocks {
     others: BTreeMap<NodeId, Other>,
     /// When another node was asked for the first time, or when the first answered.
     began: Option<Time>,
+    /// What this node's wall clock was ahead of its monotonic one at its last shift, and whether any clock has shifted.
+    shifted_to_ms: Option<i128>,
+    has_shifted: bool,
 }
 
 #[derive(Debug, Default)]
@@ -90,12 +96,13 @@ struct Other {
     last: Option<(Time, Time)>,
     /// By how many milliseconds its wall clock is ahead of this node's monotonic one.
     ahead_ms: Option<i128>,
+    shifted_to_ms: Option<i128>,
     round_trips: VecDeque<Duration>,
 }
 
 impl Clocks {
     pub fn new(unix_ms: u64, now: Time) -> Self {
-        Self { own: (unix_ms, now), step: None, others: BTreeMap::new(), began: None }
+        Self { own: (unix_ms, now), ..Self::default() }
     }
 
     /// This node's wall clock was read. Returns whether the node's time has stepped.
@@ -128,6 +135,12 @@ impl Clocks {
             self.own = (unix_ms, now);
         }
         is_step && outcome == StepOutcome::Accepted
+    }
+
+    /// Whether a clock has been set, has drifted or was first heard since the last call.
+    pub fn take_shift(&mut self, now: Time) -> bool {
+        let ahead_ms = i128::from(self.own_ms(now)) - monotonic_ms(now);
+        note_shift(&mut self.shifted_to_ms, ahead_ms) | std::mem::take(&mut self.has_shifted)
     }
 
     /// The last step of this node's wall clock, if that was lately.
@@ -182,7 +195,9 @@ impl Clocks {
         other.round_trips.push_front(round_trip);
         if round_trip <= usual + DELAY_MAX || other.ahead_ms.is_none() {
             let then = i128::from(sample.unix_ms) + i128::from(millis(round_trip / 2));
-            let is_first = other.ahead_ms.replace(then - monotonic_ms(now)).is_none();
+            let ahead_ms = then - monotonic_ms(now);
+            self.has_shifted |= note_shift(&mut other.shifted_to_ms, ahead_ms);
+            let is_first = other.ahead_ms.replace(ahead_ms).is_none();
             if is_first {
                 self.doubt_start(now);
             }
@@ -247,6 +262,14 @@ impl Clocks {
         let latest = others.and_then(|ahead| u64::try_from(ahead + monotonic_ms(now)).ok());
         self.own_ms(now).max(latest.unwrap_or(0))
     }
+}
+
+fn note_shift(shifted_to_ms: &mut Option<i128>, ahead_ms: i128) -> bool {
+    let has_shifted = shifted_to_ms.is_none_or(|before| before.abs_diff(ahead_ms) > SHIFT_MS);
+    if has_shifted {
+        *shifted_to_ms = Some(ahead_ms);
+    }
+    has_shifted
 }
 
 fn millis(duration: Duration) -> u64 {

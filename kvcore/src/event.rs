@@ -47,6 +47,12 @@ pub enum Event<R> {
         /// Whom to answer.
         reply: R,
     },
+    /// A read of many partitions wants the sleeping ones that are led here confirmed, without waking them. After the reply,
+    /// the gates of those that still sleep show that they were complete after this event.
+    ConfirmSleeping {
+        /// Who waits.
+        reply: R,
+    },
     /// Reads use the lease of this partition, and it will end soon.
     RenewLease {
         /// The partition.
@@ -242,12 +248,12 @@ pub enum Effect<R> {
         /// The rows.
         rows: Vec<RowRead>,
     },
-    /// Write a partition's current state to a snapshot file and say [`Event::SnapshotBuilt`].
+    /// Offer a partition's current state as a snapshot and say [`Event::SnapshotBuilt`].
     BuildSnapshot {
         /// The group.
         group: GroupId,
     },
-    /// The snapshot file is not needed any more.
+    /// The snapshot is not needed any more.
     DropSnapshot {
         /// The group.
         group: GroupId,

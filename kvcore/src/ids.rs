@@ -28,7 +28,7 @@ counter! {
     SyncId(u64)
 }
 counter! {
-    /// Names a snapshot file on the node that built it; unique there for all time.
+    /// Names a snapshot on the node that built it; unique there for all time.
     SnapshotId(u64)
 }
 counter! {

@@ -15,6 +15,7 @@
 //! | 7 | large values are kept in blob files, nodes report their write pressure, and operators can start compactions |
 //! | 8 | nodes admit one incarnation of each peer, followers compare logs with their leader, and recoveries have IDs |
 //! | 9 | the election timeout can be set, nodes relay connections, partitions have clock offsets, and nodes can change zones |
+//! | 10 | snapshots are streamed without being measured first, and idle partitions sleep |
 
 use std::fmt;
 
@@ -62,8 +63,13 @@ impl Level {
     /// The level since which the election timeout can be set, nodes relay connections, partitions have clock offsets,
     /// and nodes can change zones.
     pub const NINTH: Self = Self(9);
-    /// The newest level that this program supports. It supports all earlier ones, too.
-    pub const NEWEST: Self = Self::NINTH;
+    /// The level since which snapshots are streamed without being measured first, and idle partitions sleep.
+    pub const TENTH: Self = Self(10);
+    /// The newest level that released programs support.
+    pub const RELEASED: Self = Self::NINTH;
+    /// The newest level that this program supports. It supports all earlier ones, too. Test builds also support the
+    /// level that is not finished yet.
+    pub const NEWEST: Self = if cfg!(feature = "faults") { Self::TENTH } else { Self::RELEASED };
 
     /// Its number.
     #[must_use]

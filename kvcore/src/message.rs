@@ -130,6 +130,38 @@ pub enum PeerMessage {
         /// The outline.
         outline: Outline,
     },
+    /// One heartbeat for all sleeping groups that the sender leads and the receiver follows. Since feature level 10.
+    SleepHeartbeat(SleepHeartbeat),
+    /// The response to it. Since feature level 10.
+    SleepResponse(SleepResponse),
+}
+
+/// The heartbeat of the sleeping groups that two nodes share.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SleepHeartbeat {
+    /// The sender's time.
+    pub sent: Time,
+    /// A time of the receiver's own at which no other leader had committed anything in these groups.
+    pub returned: Time,
+    /// The groups that have woken since the last heartbeat.
+    pub woken: Vec<GroupId>,
+    /// The groups that fall asleep now, each with its last heartbeat.
+    pub asleep: Vec<GroupHeartbeat>,
+    /// The checksum of all groups that sleep after these changes.
+    pub checksum: u64,
+    /// Whether a read waits for the response. Otherwise it leaves with the receiver's next heartbeats.
+    pub is_urgent: bool,
+}
+
+/// The response to a [`SleepHeartbeat`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SleepResponse {
+    /// The sender's time.
+    pub sent: Time,
+    /// When the heartbeat was sent.
+    pub returned: Time,
+    /// The groups among them that do not sleep on the sender; none if the checksum differs, and then no group sleeps.
+    pub awake: Option<Vec<GroupId>>,
 }
 
 /// A heartbeat of one group, or the answer to it.

@@ -4,7 +4,8 @@
 //! it arrived and still held after the value was read, and everything committed when it arrived
 //! had been applied.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use crate::ids::{Generation, LogIndex};
@@ -19,6 +20,10 @@ pub struct ReadGate {
     applied: AtomicU64,
     generation: AtomicU64,
     complete_at: AtomicU64,
+    /// Since when the replica sleeps, or 0. Until it wakes, one of the node's shared moments counts for it too.
+    asleep_since: AtomicU64,
+    shared_slot: AtomicUsize,
+    shared: OnceLock<SharedMoments>,
     /// The partition's time as of the last applied entry, in unix milliseconds.
     applied_clock_ms: AtomicU64,
     /// How far that is ahead of the wall clock, in milliseconds.
@@ -28,6 +33,27 @@ pub struct ReadGate {
     renewal_asked: AtomicBool,
     is_learner: AtomicBool,
     lease_unchecked: bool,
+}
+
+/// Moments at which many sleeping replicas were complete, so that the core need not visit each of them.
+#[derive(Clone)]
+pub(crate) struct SharedMoments(Arc<[AtomicU64]>);
+
+impl SharedMoments {
+    pub fn new(slots: usize) -> Self {
+        Self((0..slots).map(|_| AtomicU64::new(0)).collect())
+    }
+
+    /// Notes a moment for the replicas of a slot that have slept since then or longer.
+    pub fn note(&self, slot: usize, at: Time) {
+        self.0[slot].fetch_max(at.as_nanos(), Ordering::SeqCst);
+    }
+}
+
+impl std::fmt::Debug for SharedMoments {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("SharedMoments")
+    }
 }
 
 /// Shows that a read arrived while the lease held; to be checked again after the value was read.
@@ -86,8 +112,36 @@ impl ReadGate {
     /// since the process started, however long it was away.
     #[must_use]
     pub fn complete_at(&self) -> Option<Time> {
-        let nanos = self.complete_at.load(Ordering::Acquire);
+        let nanos =
+            self.complete_asleep().unwrap_or(0).max(self.complete_at.load(Ordering::Acquire));
         (nanos > 0).then(|| Time::from_nanos(nanos))
+    }
+
+    /// Whether the replica sleeps.
+    #[must_use]
+    pub fn is_asleep(&self) -> bool {
+        self.asleep_since.load(Ordering::Relaxed) > 0
+    }
+
+    fn complete_asleep(&self) -> Option<u64> {
+        let since = Some(self.asleep_since.load(Ordering::SeqCst)).filter(|since| *since > 0)?;
+        let at =
+            self.shared.get()?.0[self.shared_slot.load(Ordering::SeqCst)].load(Ordering::SeqCst);
+        // The moment may have been noted after the replica woke.
+        (at >= since && self.asleep_since.load(Ordering::SeqCst) == since).then_some(at)
+    }
+
+    /// From now on, the moments of this slot count for the replica.
+    pub(crate) fn note_asleep(&self, shared: &SharedMoments, slot: usize, now: Time) {
+        self.shared.get_or_init(|| shared.clone());
+        self.shared_slot.store(slot, Ordering::SeqCst);
+        self.asleep_since.store(now.as_nanos(), Ordering::SeqCst);
+    }
+
+    /// They do not any more; before anything about the replica changes.
+    pub(crate) fn note_awake(&self) {
+        self.complete_at.fetch_max(self.complete_asleep().unwrap_or(0), Ordering::AcqRel);
+        self.asleep_since.store(0, Ordering::SeqCst);
     }
 
     /// Whether the replica may vote, and has yet to apply what its group had committed when it first heard a leader.
@@ -140,7 +194,7 @@ impl ReadGate {
 
     /// Notes that all is visible that was committed until this time.
     pub(crate) fn note_complete(&self, at: Time) {
-        self.complete_at.store(at.as_nanos(), Ordering::Release);
+        self.complete_at.fetch_max(at.as_nanos(), Ordering::AcqRel);
     }
 
     /// Notes what is known to be committed; before any message that tells of it leaves.
@@ -158,6 +212,7 @@ impl ReadGate {
     pub(crate) fn close(&self) {
         self.set_lease(Time::ZERO);
         self.applied.store(0, Ordering::Release);
+        self.asleep_since.store(0, Ordering::SeqCst);
         self.complete_at.store(0, Ordering::Release);
     }
 

@@ -8,6 +8,9 @@ pub const ELECTION_TIMEOUT: Duration = Duration::from_millis(800);
 /// The longest election timeout that a cluster can set.
 pub const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(20);
 
+/// Node heartbeats may be one more interval apart for each so many nodes.
+const NODES_PER_STRETCH: usize = 12;
+
 /// A replica is behind when the entries that it lacks take more bytes than this, at their average size.
 pub(crate) const BEHIND_BYTES: u64 = 16 << 20;
 
@@ -136,6 +139,15 @@ impl Settings {
     #[must_use]
     pub fn scaled(&self, time: Duration) -> Duration {
         scaled(time, self.election_timeout)
+    }
+
+    /// Interval of the heartbeats that each of so many nodes sends to all others. Their number grows with the square of
+    /// the nodes, so a large cluster uses a longer election timeout to send fewer.
+    #[must_use]
+    pub fn node_heartbeat_among(&self, nodes: usize) -> Duration {
+        let stretch = u32::try_from(nodes / NODES_PER_STRETCH).unwrap_or(u32::MAX);
+        let stretched = self.node_heartbeat.saturating_mul(stretch);
+        stretched.min(self.scaled(self.node_heartbeat) / 2).max(self.node_heartbeat)
     }
 
     /// Length of a Raft tick.

@@ -1,4 +1,4 @@
-//! A partition's snapshot: what is told of it, while its data stays in a file on its source.
+//! A partition's snapshot: what is told of it, while its data stays in the store of its source.
 
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
@@ -21,9 +21,9 @@ pub struct BuiltSnapshot {
 /// What a partition's Raft snapshot carries: not the data, but where to take it from.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotManifest {
-    /// Names the file on its source.
+    /// Names the snapshot on its source.
     pub id: SnapshotId,
-    /// The node that holds the file.
+    /// The node that holds it.
     pub source: NodeId,
     /// Configuration at the snapshot's index.
     pub configuration: Configuration,
@@ -41,6 +41,10 @@ pub struct SnapshotManifest {
     /// The last tenures up to the snapshot's index.
     #[serde(with = "Since::<8>")]
     pub tenures: Vec<Tenure>,
+    /// Whether the source has not read it yet. Then `bytes` is an estimate, the counts and the checksum are zero, and an
+    /// empty chunk ends the records, and another one the rows that no client sees.
+    #[serde(with = "Since::<10>")]
+    pub is_streamed: bool,
 }
 
 impl SnapshotManifest {

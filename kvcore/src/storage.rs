@@ -19,7 +19,7 @@ use crate::configuration::Configuration;
 use crate::ids::{Generation, GroupId, LogIndex, LogPosition, ReplicaId, Term};
 use crate::outline::Tenure;
 use crate::partition::{Need, PartitionState, RowKind, RowRead};
-use crate::snapshot::{BuiltSnapshot, SnapshotManifest};
+use crate::snapshot::SnapshotManifest;
 
 /// The part of a replica's durable state that changes seldom.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -295,8 +295,6 @@ pub struct Boot {
     pub view: Option<Arc<ClusterState>>,
     /// See [`WriteOp::ElectionTimeout`]; none if the node has only used the default.
     pub election_timeout: Option<Duration>,
-    /// The newest whole snapshot file of each replica held here: a copy that was under way goes on.
-    pub offers: Vec<(GroupId, BuiltSnapshot)>,
     /// Copies that replicas held here had begun to take.
     pub partial_copies: Vec<PartialCopy>,
 }

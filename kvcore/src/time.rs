@@ -16,6 +16,8 @@ pub struct Time(u64);
 impl Time {
     /// The earliest time.
     pub const ZERO: Self = Self(0);
+    /// A time that never comes.
+    pub const NEVER: Self = Self(u64::MAX);
 
     /// A time from nanoseconds on the caller's clock.
     #[must_use]

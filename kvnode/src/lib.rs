@@ -13,6 +13,7 @@ pub mod identity;
 pub mod node;
 pub mod observability;
 mod offline;
+pub mod pacer;
 pub mod program;
 pub mod rate_limits;
 pub mod redis;

@@ -368,9 +368,11 @@ fn progress(
         return None;
     }
     let moved = copy.bytes_done.saturating_sub(known.bytes_done);
+    // The total is an estimate until the transfer ends.
+    let bytes_total = if copy.bytes_total > 0 { copy.bytes_total } else { known.bytes_total };
     let next = Progress {
-        bytes_done: copy.bytes_done.max(known.bytes_done),
-        bytes_total: copy.bytes_total.max(known.bytes_total),
+        bytes_done: copy.bytes_done.max(known.bytes_done).min(bytes_total),
+        bytes_total,
         bytes_per_second: moved.saturating_mul(1000) / since.max(1),
         failures: copy.failures,
         last_error: copy.trouble.as_ref().map(ToString::to_string),

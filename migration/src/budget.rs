@@ -2,6 +2,7 @@
 //!
 //! A move that is catching up does not count: it has its copy, and waits for messages and for the comparison of
 //! digests, which has a limit of its own. Small copies would otherwise wait for round trips most of the time.
+//! For the same reason, several small partitions count as one move.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +17,23 @@ use crate::stage::{Stage, Step, Transition};
 pub struct Budget {
     /// Per node that takes copies, and per node that gives them.
     pub moves_per_node: u32,
+}
+
+/// Small partitions share a place in the budget, up to this size and number.
+const SHARED_BYTES_MAX: u64 = 64 << 20;
+const SHARED_MOVES_MAX: u32 = 8;
+
+impl Budget {
+    /// The budget in which small partitions share a place. Partitions are of about one size, so the plan's transfers so
+    /// far show it.
+    #[must_use]
+    pub fn shared(self, plan: &Plan) -> Self {
+        let copied = plan.moves.iter().filter(|moved| moved.watermark.is_some());
+        let largest = copied.map(|moved| moved.progress.bytes_total).max();
+        let fit = largest.map_or(1, |bytes| SHARED_BYTES_MAX / bytes.max(1));
+        let fit = u32::try_from(fit).unwrap_or(u32::MAX).clamp(1, SHARED_MOVES_MAX);
+        Self { moves_per_node: self.moves_per_node.saturating_mul(fit) }
+    }
 }
 
 /// The pending moves of a plan that may start now, each with its transition: first those whose partition has the

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvcore::cluster::{ClusterState, ViewChange};
-use kvcore::snapshot::BuiltSnapshot;
 use kvcore::storage::{Boot, BootReplica, PartialCopy, Progress, ReplicaRecord};
 use kvcore::{Generation, GroupId, LogIndex, ReplicaId};
 use placement::PartitionId;
@@ -19,7 +18,7 @@ use super::database::Database;
 use super::error::StorageError;
 use super::keys::{self, Family, KeyRange, MetaKey};
 use super::read_point::scan_options;
-use super::snapshot::{self, Header, SnapshotFile};
+use super::snapshot::{self, Header};
 
 #[derive(Default)]
 struct Meta {
@@ -46,7 +45,6 @@ pub(super) fn collect(database: &Database) -> Result<Boot, StorageError> {
         cluster: meta.cluster,
         view: meta.view,
         election_timeout: meta.election_timeout,
-        offers: Vec::new(),
         partial_copies: Vec::new(),
     };
     for (group, record) in meta.records {
@@ -91,40 +89,14 @@ pub(super) fn collect(database: &Database) -> Result<Boot, StorageError> {
     Ok(boot)
 }
 
-/// Finds the files of copies that go on, in either direction, and deletes all others.
+/// Finds the files of incoming snapshots that can resume, and deletes all others.
 pub(super) fn collect_copies(database: &Database, boot: &mut Boot) -> io::Result<()> {
-    boot.offers = collect_offers(database, &boot.replicas)?;
     boot.partial_copies = collect_partial(database, &boot.replicas)?;
     Ok(())
 }
 
 fn replica_of(replicas: &[BootReplica], group: GroupId) -> Option<&BootReplica> {
     replicas.iter().find(|replica| replica.group == group)
-}
-
-/// The newest snapshot file of each replica here whose log goes on from it.
-fn collect_offers(
-    database: &Database,
-    replicas: &[BootReplica],
-) -> io::Result<Vec<(GroupId, BuiltSnapshot)>> {
-    let mut offers: BTreeMap<GroupId, BuiltSnapshot> = BTreeMap::new();
-    let mut useless = Vec::new();
-    // In order of their ids, so that a later file takes the place of an earlier one.
-    for SnapshotFile { group, position, manifest } in database.snapshots().list()? {
-        let covered = replica_of(replicas, group)
-            .is_some_and(|replica| position.index >= replica.record.truncated.index);
-        if covered {
-            let earlier = offers.insert(group, BuiltSnapshot { position, manifest });
-            useless.extend(earlier.map(|it| it.manifest.id));
-        } else {
-            useless.push(manifest.id);
-        }
-    }
-    for id in useless {
-        tracing::debug!(%id, "deleting a snapshot file that nobody needs");
-        database.snapshots().discard(id)?;
-    }
-    Ok(offers.into_iter().collect())
 }
 
 /// The latest copy that each replica here had begun to take.

@@ -73,6 +73,13 @@ impl Database {
         tables + scale(self.blob_bytes().live(), tables, self.all_table_bytes(Family::Data))
     }
 
+    /// Bytes of a replica's keys and records by what has been counted so far. Counts nothing.
+    pub(super) fn estimated_bytes(&self, replica: &CountedReplica) -> u64 {
+        let space = self.bytes_on_disk(replica.partition, replica.generation);
+        let census = self.inner.census.lock().unwrap_or_else(PoisonError::into_inner);
+        census.estimate(replica, space, census.sample).bytes
+    }
+
     /// The sizes of the node's replicas, which are given in the order of their partitions. Reads the disk for a
     /// tenth of a second at most, if that is not slow.
     #[must_use]

@@ -15,7 +15,7 @@ use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
 use super::read_point::ReadPoint;
 
 /// A walk over a partition tells how far it is each time it has read this much.
-const PACE_BYTES: usize = 1 << 20;
+const PACE_BYTES: usize = 256 << 10;
 
 /// Answer of a read that does not touch the disk.
 #[derive(Clone, Debug, PartialEq, Eq)]

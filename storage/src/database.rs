@@ -22,7 +22,7 @@ use super::no_room;
 use super::options::{self, StorageSettings};
 use super::outdated;
 use super::read_point::{ReadPoint, Readers};
-use super::snapshot::{self, SnapshotDirectory};
+use super::snapshot::{self, Ingestions};
 use super::sweep::Deleted;
 use super::synced;
 use super::trash::{self, Trash};
@@ -45,7 +45,7 @@ pub(super) struct Inner {
     pub(super) read_cached: ReadOptions,
     /// How many [`ReadPoint`]s there are.
     pub(super) readers: Readers,
-    pub(super) snapshots: SnapshotDirectory,
+    pub(super) ingestions: Ingestions,
     /// Held while a copy becomes data, or stops to be wanted, and while the mark of the manifest is moved.
     pub(super) incoming: Mutex<()>,
     /// Held while the mark of the write-ahead log is moved, so that it never goes back.
@@ -110,15 +110,17 @@ impl Database {
             }
             None => return Err(OpenError::Unfinished { path: path.to_owned() }),
         };
-        let snapshots = SnapshotDirectory::open(path, settings.snapshot_age_max)?;
-        let trash =
-            Trash::spawn([directory.store(), snapshots.path().to_owned()]).map_err(|source| {
-                OpenError::Io {
-                    what: "starting the thread that deletes files of data directory",
-                    path: path.to_owned(),
-                    source,
-                }
-            })?;
+        // Earlier releases wrote the snapshots that they offered to files.
+        snapshot::discard(&path.join("snapshots")).map_err(|source| OpenError::Io {
+            what: "removing unused snapshots in data directory",
+            path: path.to_owned(),
+            source,
+        })?;
+        let trash = Trash::spawn(directory.store()).map_err(|source| OpenError::Io {
+            what: "starting the thread that deletes files of data directory",
+            path: path.to_owned(),
+            source,
+        })?;
 
         let mut read_cached = ReadOptions::default();
         read_cached.set_read_tier(ReadTier::BlockCache);
@@ -132,7 +134,7 @@ impl Database {
                 read: ReadOptions::default(),
                 read_cached,
                 readers: Readers::default(),
-                snapshots,
+                ingestions: Ingestions::default(),
                 incoming: Mutex::new(()),
                 marking: Mutex::new(()),
                 syncing: Mutex::new(()),

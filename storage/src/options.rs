@@ -36,8 +36,9 @@ pub struct StorageSettings {
     pub snapshot_chunk_bytes: usize,
     /// Bytes after which an installer begins the next file.
     pub install_file_bytes: u64,
-    /// Snapshot files older than this are deleted when the node starts.
-    pub snapshot_age_max: Duration,
+    /// An installer that takes longer than this for a file also keeps the chunks themselves. So a crash loses no more of
+    /// a transfer, and a fast transfer writes each byte once.
+    pub install_loss_max: Duration,
 }
 
 impl Default for StorageSettings {
@@ -51,7 +52,7 @@ impl Default for StorageSettings {
             open_files_max: 4096,
             snapshot_chunk_bytes: 1 << 20,
             install_file_bytes: 32 << 20,
-            snapshot_age_max: Duration::from_secs(24 * 3600),
+            install_loss_max: Duration::from_secs(2),
         }
     }
 }
@@ -110,6 +111,9 @@ pub(super) fn database(
         let rate = i64::try_from(settings.compaction_bytes_per_second).unwrap_or(i64::MAX);
         options.set_ratelimiter(rate, REFILL_MICROSECONDS, FAIRNESS);
     }
+    // RocksDB never reads ahead in blob files, so a scan would wait for the disk once for each large value. The kernel
+    // does, where it sees sequential reads, unless it is told that they are random.
+    options.set_advise_random_on_open(false);
     options.set_max_open_files(settings.open_files_max);
     options.set_db_write_buffer_size(settings.memtable_bytes);
     options.set_max_total_wal_size(settings.wal_bytes_max);

@@ -50,7 +50,7 @@ impl Readers {
 }
 
 /// The store as it was at one point of its history. Holding one keeps old versions on disk, so it
-/// is held for one scan and dropped.
+/// is held for one scan or transfer and dropped.
 pub struct ReadPoint {
     // Declared before the handle, so that it is released while the store is still open.
     snapshot: Snapshot<'static>,
@@ -135,6 +135,14 @@ impl ReadPoint {
     pub(super) fn scan(&self, family: Family, range: KeyRange) -> DBRawIterator<'_> {
         let mut iterator =
             self.snapshot.raw_iterator_cf_opt(self.database.family(family), scan_options(range));
+        iterator.seek_to_first();
+        iterator
+    }
+
+    /// The same for about a chunk of data. RocksDB reads ahead only as far as the walk has come.
+    pub(super) fn scan_briefly(&self, range: KeyRange) -> DBRawIterator<'_> {
+        let data = self.database.family(Family::Data);
+        let mut iterator = self.snapshot.raw_iterator_cf_opt(data, look_options(range));
         iterator.seek_to_first();
         iterator
     }

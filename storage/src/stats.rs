@@ -52,6 +52,13 @@ impl Database {
         self.property(family, "rocksdb.cur-size-all-mem-tables")
     }
 
+    /// A number that grows with every write, flush and compaction of data.
+    #[must_use]
+    pub fn changes(&self) -> u64 {
+        let files = self.property(Family::Data, "rocksdb.current-super-version-number");
+        self.inner.db.latest_sequence_number() + files
+    }
+
     /// Bytes that are in memory and in the write-ahead log, and are still to be written to files.
     #[must_use]
     pub fn unflushed_bytes(&self) -> u64 {

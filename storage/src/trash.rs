@@ -27,31 +27,33 @@ const PIECE_BYTES: u64 = 4 << 20;
 const BYTES_PER_SECOND: f64 = (128 << 20) as f64;
 /// After a mass deletion the space is wanted sooner than syncs are wanted fast.
 const BACKLOG_TIME: Duration = Duration::from_secs(20);
-/// How often the thread looks for files.
+/// How often the thread looks for files, and the same after it has found none.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+const IDLE_LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The end of the names that RocksDB gives to files to be deleted (`DeleteScheduler`).
 const EXTENSION: &str = "trash";
 
 /// The thread that deletes. Dropping it leaves the rest to the next start.
 pub(super) struct Trash {
-    directories: [PathBuf; 2],
+    directory: PathBuf,
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Trash {
-    /// Starts the thread for the directories of a store that was opened with options that
-    /// [`postpone_deletions`] has seen, and of its snapshot files.
+    /// Starts the thread for the directory of a store that was opened with options that
+    /// [`postpone_deletions`] has seen.
     ///
     /// # Errors
     /// When the operating system starts no thread.
-    pub fn spawn(directories: [PathBuf; 2]) -> io::Result<Self> {
+    pub fn spawn(directory: PathBuf) -> io::Result<Self> {
         let (stop, stopped) = bounded(0);
         let thread = std::thread::Builder::new().name("trash".to_owned()).spawn({
-            let directories = directories.clone();
+            let directory = directory.clone();
             move || {
-                while pause(&stopped, LOOK_EVERY) {
-                    delete_all(&directories, |started, bytes, backlog| {
+                let mut found = 0;
+                while pause(&stopped, if found > 0 { LOOK_EVERY } else { IDLE_LOOK_EVERY }) {
+                    found = delete_all(&directory, |started, bytes, backlog| {
                         let rate =
                             BYTES_PER_SECOND.max(backlog as f64 / BACKLOG_TIME.as_secs_f64());
                         let pace = Duration::from_secs(1).mul_f64(bytes as f64 / rate);
@@ -60,7 +62,7 @@ impl Trash {
                 }
             }
         })?;
-        Ok(Self { directories, stop: Some(stop), thread: Some(thread) })
+        Ok(Self { directory, stop: Some(stop), thread: Some(thread) })
     }
 
     /// Deletes what there is at once, and what is added until there is no more for a while, as long
@@ -69,7 +71,7 @@ impl Trash {
         let give_up = Instant::now() + patience;
         let mut clean_looks = 0;
         while clean_looks < 2 && Instant::now() < give_up {
-            clean_looks = match delete_all(&self.directories, |_, _, _| true) {
+            clean_looks = match delete_all(&self.directory, |_, _, _| true) {
                 0 => clean_looks + 1,
                 _ => 0,
             };
@@ -96,12 +98,10 @@ fn pause(stopped: &Receiver<()>, pause: Duration) -> bool {
 /// Deletes the files that wait for it, and returns how many there were. `go_on` is asked after each
 /// piece, with the time at which that was begun and its bytes (small files go by the hundred), and the bytes
 /// of all files that were waiting.
-fn delete_all(directories: &[PathBuf], mut go_on: impl FnMut(Instant, u64, u64) -> bool) -> usize {
+fn delete_all(directory: &Path, mut go_on: impl FnMut(Instant, u64, u64) -> bool) -> usize {
     let mut files = Vec::new();
-    for directory in directories {
-        if let Err(error) = list_into(&mut files, directory) {
-            tracing::warn!(%error, directory = %directory.display(), "cannot list the files to delete");
-        }
+    if let Err(error) = list_into(&mut files, directory) {
+        tracing::warn!(%error, directory = %directory.display(), "cannot list the files to delete");
     }
     let backlog = files.iter().filter_map(|file| fs::metadata(file).ok()).map(|it| it.len()).sum();
     for file in &files {
@@ -204,7 +204,7 @@ mod tests {
         let kept = file(directory.path(), "000001.sst", 10);
         let large = file(directory.path(), "000002.sst.trash", 2 * PIECE_BYTES + 1);
         let mut sizes = Vec::new();
-        let deleted = delete_all(&[directory.path().to_owned()], |_, _, _| {
+        let deleted = delete_all(directory.path(), |_, _, _| {
             sizes.push(fs::metadata(&large).map(|found| found.len()).ok());
             true
         });
@@ -220,7 +220,7 @@ mod tests {
         let waiting = file(directory.path(), "000003.log.trash", bytes);
         let backup = directory.path().join("backup");
         fs::hard_link(&waiting, &backup).unwrap();
-        delete_all(&[directory.path().to_owned()], |_, _, _| true);
+        delete_all(directory.path(), |_, _, _| true);
         assert!(!waiting.exists());
         assert_eq!(fs::metadata(backup).unwrap().len(), bytes);
     }
@@ -229,9 +229,9 @@ mod tests {
     fn one_that_is_told_to_stop_leaves_the_rest() {
         let directory = tempfile::tempdir().unwrap();
         let waiting = file(directory.path(), "000004.sst.trash", 3 * PIECE_BYTES);
-        delete_all(&[directory.path().to_owned()], |_, _, _| false);
+        delete_all(directory.path(), |_, _, _| false);
         assert_eq!(fs::metadata(&waiting).unwrap().len(), 2 * PIECE_BYTES);
-        delete_all(&[directory.path().to_owned()], |_, _, _| true);
+        delete_all(directory.path(), |_, _, _| true);
         assert!(!waiting.exists());
     }
 }

@@ -116,7 +116,7 @@ fn cluster(ring: &Ring, count: u32) -> Cluster {
         id: "3f0a9c1e-5f0c-4b52-9a53-2b6a6a8f3d10".to_owned(),
         epoch: 4,
         available: format!("all {} partitions", partitions.len()),
-        at_risk: "nothing, even if any one node or zone fails".to_owned(),
+        at_risk: "nothing; the cluster tolerates the loss of any one node or zone".to_owned(),
         nodes,
         partitions,
         traffic: traffic(),
@@ -326,7 +326,7 @@ fn joining(count: u32, bits: u8, is_published: bool) -> Cluster {
         false => "plan 3 is in progress: `kvctl migrate watch`".to_owned(),
         true => "none; old replicas are kept until 2026-12-21T16:30:00Z \
                  (`kvctl migrate end-grace` deletes them, \
-                 `kvctl migrate rollback` returns to the previous ring)"
+                 `kvctl migrate rollback` undoes plan 1)"
             .to_owned(),
     });
     cluster

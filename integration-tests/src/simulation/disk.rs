@@ -13,7 +13,6 @@ use kvcore::cluster::ClusterState;
 use kvcore::partition::{
     Digest, Need, PartitionDigest, PartitionDigestBuilder, PartitionState, RecordMap,
 };
-use kvcore::snapshot::BuiltSnapshot;
 use kvcore::snapshot::SnapshotManifest;
 use kvcore::storage::{
     Boot, BootReplica, PartialCopy, Progress, ReadError, ReplicaRecord, Store, StoreError,
@@ -24,7 +23,6 @@ use placement::{PartitionBits, PartitionId};
 use raft::eraftpb::Entry;
 
 use super::meetings::Notes;
-use super::node::File;
 use super::rng::Rng;
 
 /// One replica on disk.
@@ -148,8 +146,8 @@ pub struct Disk {
     durable: Tables,
     pending: VecDeque<WriteBatch>,
     durable_batches: u64,
-    /// Snapshot files; durable from the moment they are whole.
-    pub files: BTreeMap<SnapshotId, File>,
+    /// Snapshots on offer; they end with the process.
+    pub files: BTreeMap<SnapshotId, RecordMap>,
     /// Copies that are under way into generations of their own, each with the number of chunks that
     /// are here; a chunk is durable when it is counted.
     pub partial: BTreeMap<(GroupId, Generation), (SnapshotManifest, u32)>,
@@ -254,11 +252,10 @@ impl Disk {
     }
 
     /// What a node finds when it starts. Generations that are neither current nor being copied into
-    /// are swept first, as a real node does before it opens its groups, and files of replicas that
-    /// ended go.
+    /// are swept first, as a real node does before it opens its groups.
     pub fn boot(&mut self) -> Boot {
         let replicas = &self.visible.replicas;
-        self.files.retain(|_, file| replicas.contains_key(&file.group));
+        self.files.clear();
         self.partial.retain(|(group, generation), _| {
             replicas.get(group).is_some_and(|it| *generation > it.record.generation)
         });
@@ -289,7 +286,6 @@ impl Disk {
             cluster: tables.cluster.clone(),
             view: tables.view.clone(),
             election_timeout: tables.election_timeout,
-            offers: self.files.values().map(offer).collect(),
             partial_copies: self.partial.iter().map(partial_copy).collect(),
         }
     }
@@ -376,10 +372,6 @@ fn rows_of(rows: &mut RecordMap, generation: Generation) -> &mut BTreeMap<Bytes,
         true => &mut rows.records,
         false => &mut rows.system,
     }
-}
-
-fn offer(file: &File) -> (GroupId, BuiltSnapshot) {
-    (file.group, BuiltSnapshot { position: file.position, manifest: file.manifest.clone() })
 }
 
 fn partial_copy(

@@ -218,8 +218,12 @@ impl Network {
 fn raft_type(message: &PeerMessage) -> Option<MessageType> {
     match message {
         PeerMessage::Raft { message, .. } => Some(message.get_msg_type()),
-        PeerMessage::GroupHeartbeats { .. } => Some(MessageType::MsgHeartbeat),
-        PeerMessage::GroupHeartbeatAnswers { .. } => Some(MessageType::MsgHeartbeatResponse),
+        PeerMessage::GroupHeartbeats { .. } | PeerMessage::SleepHeartbeat(_) => {
+            Some(MessageType::MsgHeartbeat)
+        }
+        PeerMessage::GroupHeartbeatAnswers { .. } | PeerMessage::SleepResponse(_) => {
+            Some(MessageType::MsgHeartbeatResponse)
+        }
         PeerMessage::Heartbeat(_)
         | PeerMessage::View(_)
         | PeerMessage::ViewRequest { .. }

@@ -6,12 +6,9 @@ use std::sync::Arc;
 use kvcore::decisions::eviction::EvictionTimers;
 use kvcore::group::Role;
 use kvcore::identity::Incarnation;
-use kvcore::partition::RecordMap;
 use kvcore::read_gate::ReadGate;
 use kvcore::snapshot::SnapshotManifest;
-use kvcore::{
-    ClusterClock, Core, Event, Generation, GroupId, LogIndex, LogPosition, ReplicaId, Term, Time,
-};
+use kvcore::{ClusterClock, Core, Event, Generation, GroupId, LogIndex, ReplicaId, Term, Time};
 use placement::NodeId;
 
 use super::disk::Disk;
@@ -46,19 +43,6 @@ impl Clock {
         let moment = elapsed * 1000 / i128::from(1000 + self.rate_per_mille) + 1;
         u64::try_from(moment.max(i128::from(now))).unwrap_or(u64::MAX)
     }
-}
-
-/// A snapshot file that a node offers; it outlives the process.
-#[derive(Clone, Debug)]
-pub struct File {
-    /// The group whose state it is.
-    pub group: GroupId,
-    /// The entry whose effects are the last in it.
-    pub position: LogPosition,
-    /// What it says of itself.
-    pub manifest: SnapshotManifest,
-    /// Its rows.
-    pub rows: RecordMap,
 }
 
 /// A snapshot on its way to this node.

@@ -9,5 +9,6 @@ mod leadership;
 mod membership;
 mod recovery;
 mod seeds;
+mod sleep;
 mod stage;
 mod timeouts;

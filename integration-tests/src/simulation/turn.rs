@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use super::clients::Answer;
 use super::fixtures::given_out;
 use super::network::Parcel;
-use super::node::{Copying, File};
+use super::node::Copying;
 use super::profile::{MICROS, MILLIS};
 use super::report::Violation;
 use super::world::{Asked, Asker, Happening, REACTION, World};
@@ -394,6 +394,7 @@ impl World {
                 checksum: xxh3_128(&content),
                 system_chunks: 0,
                 tenures: table.record.tenures.clone(),
+                is_streamed: false,
             };
             (BuiltSnapshot { position: table.progress.applied, manifest }, rows)
         });
@@ -402,9 +403,7 @@ impl World {
             self.tell(number, Event::DataUnreadable { group, reason });
         }
         let built = snapshot.map(|(built, rows)| {
-            let (position, manifest) = (built.position, built.manifest.clone());
-            let file = File { group, position, manifest, rows };
-            self.nodes[number].disk.files.insert(id, file);
+            self.nodes[number].disk.files.insert(id, rows);
             built
         });
         let delay = self.rng.within(&(MILLIS..20 * MILLIS));
@@ -464,7 +463,7 @@ impl World {
                 self.tell(source, Event::SnapshotProgress { group, to, bytes });
                 self.tell(number, Event::SnapshotTaken { group, generation, bytes });
                 let skip = copying.chunks as usize * CHUNK_RECORDS;
-                let RecordMap { records, system } = file.rows;
+                let RecordMap { records, system } = file;
                 let system_skip = skip.saturating_sub(records.len());
                 let records: BTreeMap<_, _> =
                     records.into_iter().skip(skip).take(CHUNK_RECORDS).collect();

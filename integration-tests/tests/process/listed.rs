@@ -1,5 +1,6 @@
 //! Keys that are listed, while their partitions move and their values change.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::plans::{finish, kvctl_ok, serve};
 use integration_tests::wire::{Exchange, Request, Wire};
+use kvapi::scan::ScanPage;
 use serde_json::json;
 
 /// More than a page has.
@@ -106,4 +108,38 @@ async fn a_listing_without_a_majority_is_refused_and_the_node_goes_on() -> anyho
         ensure!(answer.status == 503 && told.contains("no-leader"), "{path}: {told}");
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_page_shows_what_was_written_after_the_page_before() -> anyhow::Result<()> {
+    let cluster = Cluster::start(ClusterOptions::default()).await?;
+    put(&cluster, "k", KEYS).await?;
+    let mut wire = Wire::new(cluster.node(0).client_address());
+    let mut send = async |request: Request| match wire.exchange(&request, READY_DEADLINE).await {
+        Exchange::Answered(reply) if reply.status < 300 => Ok(reply.body),
+        other => Err(anyhow::anyhow!("{}: {other:?}", request.path)),
+    };
+    let mut keys: BTreeMap<String, String> =
+        (0..KEYS).map(|number| (format!("k{number:05}"), "value".to_owned())).collect();
+    let mut after = "a".to_owned();
+    loop {
+        let page = send(Request::get(format!("/v1/kv?limit=50&after={after}"))).await?;
+        let page: ScanPage = serde_json::from_slice(&page)?;
+        let found = page.items.into_iter().filter_map(|item| item.key.zip(item.value));
+        let next: Vec<(String, String)> =
+            keys.clone().into_iter().filter(|(key, _)| *key > after).take(60).collect();
+        ensure!(found.eq(next.iter().take(50).cloned()), "the page after {after} is wrong");
+        let Some(last) = page.next.filter(|_| next.len() == 60) else { break };
+        // Nodes have read these ahead.
+        let (deleted, changed, added) = (&next[51].0, &next[53].0, format!("{}x", next[55].0));
+        send(Request::new("DELETE", format!("/v1/kv/{deleted}"))).await?;
+        keys.remove(deleted);
+        for (key, value) in [(changed.clone(), "y".repeat(5000)), (added, "new".to_owned())] {
+            send(Request::put(format!("/v1/kv/{key}"), value.clone())).await?;
+            keys.insert(key, value);
+        }
+        after = last;
+    }
+    ensure!(after.as_str() > "k02400", "the listing ended at {after}");
+    cluster.finish()
 }

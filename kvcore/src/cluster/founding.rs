@@ -91,7 +91,10 @@ pub fn found(founding: &Founding) -> Result<ClusterState, FoundingError> {
     };
     let ring = RingSnapshot::publish(parts, None)?;
 
-    let settings = ClusterSettings::new(founding.policy, founding.vnodes_per_node);
+    let mut settings = ClusterSettings::new(founding.policy, founding.vnodes_per_node);
+    if founding.level >= Level::TENTH {
+        settings.copy = super::CopyLimits::PACED;
+    }
     let mut next_replica = 1;
     let mut member = |node| {
         let replica = ReplicaId(next_replica);

@@ -18,7 +18,19 @@ pub struct CopyLimits {
     pub moves_per_node: u32,
 }
 
-/// What a new cluster begins with, and a node that has seen no view yet.
+impl CopyLimits {
+    /// The limits of a new cluster, and of repairs. Each node paces transfers below them by the latency of its clients.
+    pub const PACED: Self =
+        Self { bytes_per_second: PACED_BYTES_PER_SECOND, moves_per_node: MOVES_PER_NODE };
+
+    /// Whether a limit is lower than in a new cluster.
+    #[must_use]
+    pub fn is_throttled(self) -> bool {
+        self.bytes_per_second < PACED_BYTES_PER_SECOND || self.moves_per_node < MOVES_PER_NODE
+    }
+}
+
+/// The limits of a cluster whose nodes may have no pacer, and of a node that has seen no view yet.
 impl Default for CopyLimits {
     fn default() -> Self {
         Self { bytes_per_second: COPY_BYTES_PER_SECOND, moves_per_node: MOVES_PER_NODE }
@@ -54,6 +66,8 @@ pub struct ClusterSettings {
 /// Bytes per second of copies unless set otherwise: a fifth of what one core can send, checksum and
 /// install, so that the foreground hardly notices.
 const COPY_BYTES_PER_SECOND: u64 = 32 << 20;
+/// The ceiling of paced transfers: about what a link of 10 Gbit/s carries.
+const PACED_BYTES_PER_SECOND: u64 = 1 << 30;
 /// Moves at a time per node unless set otherwise: a move of a small partition takes about a second of
 /// looks and comparisons, whatever its copy takes.
 const MOVES_PER_NODE: u32 = 8;
@@ -93,7 +107,7 @@ impl ClusterSettings {
     #[must_use]
     pub fn copy_rate(&self, changes: &[Change]) -> u64 {
         match changes.iter().any(|change| change.lost().is_some()) {
-            true => CopyLimits::default().bytes_per_second,
+            true => CopyLimits::PACED.bytes_per_second,
             false => self.copy.bytes_per_second,
         }
     }

@@ -208,8 +208,9 @@ impl Flow {
         (now.since(*at) < SILENCE_MAX).then_some(*load)
     }
 
-    pub fn heard(&mut self, node: NodeId, load: Load, now: Time) {
-        let before = self.others.insert(node, (load, now)).map(|(load, _)| load);
+    /// A node has reported its load. Its silence counts from `at`.
+    pub fn heard(&mut self, node: NodeId, load: Load, at: Time) {
+        let before = self.others.insert(node, (load, at)).map(|(load, _)| load);
         self.others_loaded -= usize::from(before.unwrap_or_default() != Load::default());
         self.others_loaded += usize::from(load != Load::default());
     }

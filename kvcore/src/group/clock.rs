@@ -60,11 +60,19 @@ impl RaftGroup {
         if !matters || !self.is_leader() || !self.may_serve(turn) {
             return false;
         }
-        let (last, elapsed) = self.last_stamp(turn);
-        let pause = Duration::from_millis(last.ahead_ms / 2).max(STAMP_EVERY_MIN);
-        let is_old =
-            last.ahead_ms > 0 && state.has_endings() && elapsed.is_none_or(|it| it > pause);
+        let is_old = self.next_stamp_in(turn).is_zero();
+        let (last, _) = self.last_stamp(turn);
         self.stamp(turn).is_some_and(|next| is_old || next.ahead_ms != last.ahead_ms)
+    }
+
+    /// How long this leader can go without logging the time, if no clock steps.
+    pub fn next_stamp_in<R>(&self, turn: &Turn<'_, R>) -> Duration {
+        let (last, elapsed) = self.last_stamp(turn);
+        if last.ahead_ms == 0 || !self.log().progress.state.has_endings() {
+            return Duration::MAX;
+        }
+        let pause = Duration::from_millis(last.ahead_ms / 2).max(STAMP_EVERY_MIN);
+        elapsed.map_or(Duration::ZERO, |elapsed| pause.saturating_sub(elapsed))
     }
 
     /// What time it is for the partition: never earlier than its log says, even if clocks were set back.

@@ -42,6 +42,11 @@ impl Expiry {
         self.removed_ms = self.removed_ms.min(at_ms);
     }
 
+    /// When the leader has to look again, in unix milliseconds; 0 while it is looking.
+    pub fn next_ms(&self) -> u64 {
+        if self.under_way.is_some() { 0 } else { self.next_ms }
+    }
+
     fn is_due(&self, now_ms: u64, now: Time) -> bool {
         match self.under_way {
             Some(since) => now.since(since) >= PATIENCE,

@@ -56,7 +56,11 @@ impl<R> Leadership<R> {
     }
 
     pub fn heard_from_leader(&mut self, turn: &Turn<'_, R>) {
-        let until = turn.now + turn.settings.vote_refusal();
+        self.promise_until(turn.now + turn.settings.vote_refusal());
+    }
+
+    /// The replica neither votes nor campaigns before then.
+    pub fn promise_until(&mut self, until: Time) {
         self.promised_until = self.promised_until.max(Some(until));
     }
 

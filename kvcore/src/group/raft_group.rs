@@ -27,7 +27,7 @@ pub(crate) const RANK_MAX: u8 = 7;
 /// Senders remembered per replica; more than any configuration has.
 const SENDERS_MAX: usize = 16;
 /// A follower that has answered within this time is alive: five heartbeats. Scaled.
-const HEARD_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const HEARD_WITHIN: Duration = Duration::from_secs(1);
 
 /// The Raft state of one replica.
 pub(crate) struct RaftGroup {
@@ -138,7 +138,13 @@ impl RaftGroup {
 
     /// A follower has responded to this leader.
     pub fn note_heard<R>(&mut self, follower: ReplicaId, turn: &Turn<'_, R>) {
-        self.heard.insert(follower, turn.now + turn.settings.scaled(HEARD_WITHIN));
+        let until = self.heard.entry(follower).or_default();
+        *until = (turn.now + turn.settings.scaled(HEARD_WITHIN)).max(*until);
+    }
+
+    /// A follower counts as alive until then.
+    pub fn note_heard_until(&mut self, follower: ReplicaId, until: Time) {
+        self.heard.insert(follower, until);
     }
 
     /// The data cannot be read or relied on.

@@ -46,6 +46,9 @@ pub(crate) struct Turn<'a, R> {
     pub muted: bool,
     /// During a tick: a sync has taken so long that the node should lead nothing.
     pub is_disk_stalled: bool,
+    /// Whether this is the tick with which idle groups send their heartbeats. All that is periodic leaves with it, so
+    /// that an idle node and its peers wake seldom.
+    pub is_pulse: bool,
     /// The feature level in force.
     pub level: Level,
     /// This start of the node.

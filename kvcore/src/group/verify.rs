@@ -25,6 +25,8 @@ use crate::time::Time;
 
 /// The patience with a comparison is doubled this often at the most: to three days, in which any disk can be read.
 const DOUBLINGS_MAX: u32 = 16;
+/// Another replica may take so many times as long for a digest as the leader: a new node computes those of many leaders.
+const SLOWER_MAX: u32 = 16;
 /// What is named where a replica's data cannot be read at all.
 const UNREADABLE: &str = "all of its data: it cannot be read";
 
@@ -63,6 +65,8 @@ struct Asked {
     term: Term,
     index: LogIndex,
     since: Time,
+    /// How long this replica took for its own digest.
+    own_took: Option<Duration>,
     /// For a scrub, which no move waits for: since when it is due, in unix milliseconds.
     scrub_due_ms: Option<u64>,
     replicas: Vec<Member>,
@@ -112,6 +116,11 @@ impl Verifier {
         self.last.take_if(was_found);
         let is_part = |asked: &mut Asked| asked.replicas.iter().any(|it| it.replica == replica);
         self.asked.take_if(is_part);
+    }
+
+    /// Whether nothing is being compared, and nothing is known to differ.
+    pub fn is_idle(&self) -> bool {
+        self.asked.is_none() && self.boundary.is_none() && self.difference.is_none()
     }
 
     /// Whether a scrub is on its way.
@@ -206,6 +215,7 @@ impl Verifier {
             term: raft.term(),
             index: LogIndex(raft.raw.raft.raft_log.last_index()),
             since: turn.now,
+            own_took: None,
             scrub_due_ms,
             replicas,
             digests: BTreeMap::new(),
@@ -277,7 +287,9 @@ impl Verifier {
         } else if asked.term != raft.term() {
             self.asked = None;
             self.last = None;
-        } else if turn.now.since(asked.since) >= patience {
+        } else if asked.own_took.is_some_and(|took| {
+            turn.now.since(asked.since) >= patience.max(took.saturating_mul(SLOWER_MAX))
+        }) {
             self.asked = None;
             self.overdue += 1;
         }
@@ -330,6 +342,9 @@ impl Verifier {
             // That is no difference: the replica takes a snapshot, and the move is compared again.
             self.asked = None;
             return;
+        }
+        if replica == own {
+            asked.own_took = Some(turn.now.since(asked.since));
         }
         asked.digests.insert(replica, digest);
         let complete = asked.digests.contains_key(&own)

@@ -58,6 +58,8 @@ pub struct Core<R> {
     next_tick: Time,
     /// How much of the next Raft tick has passed.
     raft_tick_passed: Duration,
+    /// Raft ticks since the last pulse.
+    pulse_ticks: usize,
     election_timeout: ElectionTimeout,
     /// What each turn borrows for the replicas of both parts.
     clocks: Clocks,
@@ -65,6 +67,7 @@ pub struct Core<R> {
     learner_mail: LearnerMail,
     view_changes: RecentChanges,
     warm_entries: u32,
+    busy_turns: u64,
 }
 
 impl<R> Core<R> {
@@ -84,9 +87,10 @@ impl<R> Core<R> {
         let (control, shard) =
             (Control::new(group0, provenance, clock, now), Shard::new(partitions));
         Self {
-            parts: Parts { control, shard, disk: DiskWatch::new() },
+            parts: Parts { control, shard, disk: DiskWatch::new(), group0_answer: None },
             next_tick: now + settings.tick,
             raft_tick_passed: Duration::ZERO,
+            pulse_ticks: 0,
             election_timeout: ElectionTimeout::new(settings.election_timeout),
             settings,
             faults,
@@ -96,6 +100,7 @@ impl<R> Core<R> {
             learner_mail: LearnerMail::default(),
             view_changes: RecentChanges::default(),
             warm_entries: 0,
+            busy_turns: 0,
         }
     }
 
@@ -117,6 +122,18 @@ impl<R> Core<R> {
     #[must_use]
     pub fn summaries(&self) -> Vec<GroupSummary> {
         self.replicas().map(Replica::summary).collect()
+    }
+
+    /// How many turns have driven a group. While it stays the same, only timers change the summaries.
+    #[must_use]
+    pub fn busy_turns(&self) -> u64 {
+        self.busy_turns
+    }
+
+    /// How many replicas here are awake, group 0's among them.
+    #[must_use]
+    pub fn awake(&self) -> usize {
+        self.parts.hosts().iter().map(|host| host.replicas.awake().count()).sum()
     }
 
     /// How the copy to a replica stands; none if it needs none, or if its group is not led here.
@@ -229,6 +246,7 @@ impl<R> Core<R> {
             after_sync: Vec::new(),
             muted: parts.disk.waiting(now) >= settings.scaled(settings.disk_stall) * 2,
             is_disk_stalled: false,
+            is_pulse: false,
         };
 
         // 1. Handle what happened.
@@ -247,6 +265,10 @@ impl<R> Core<R> {
                 self.raft_tick_passed =
                     rest.map_or(self.raft_tick_passed, |it| it.min(settings.tick));
                 let burst = if self.faults.tick_bursts() { missed } else { 0 };
+                if rest.is_some() {
+                    self.pulse_ticks = (self.pulse_ticks + 1) % settings.heartbeat_ticks;
+                    turn.is_pulse = self.pulse_ticks == 0;
+                }
                 parts.tick(u128::from(rest.is_some()) + burst, &mut turn);
                 let host = &parts.control.host;
                 if host.peers.stalled(now).any(|node| node != host.node) {
@@ -265,7 +287,7 @@ impl<R> Core<R> {
             parts.control.host.drive(&mut turn, store)?;
             parts.shard.host.drive(&mut turn, store)?;
         }
-        parts.after_drive(&mut turn);
+        self.busy_turns += u64::from(parts.after_drive(&mut turn));
 
         // 3. Write the batch; ask for the sync that makes it durable if something rests on it.
         parts.hosts_mut().into_iter().for_each(|host| host.end_turn(&mut turn));

@@ -19,6 +19,8 @@ pub(super) struct Parts<R> {
     pub control: Control<R>,
     pub shard: Shard<R>,
     pub disk: DiskWatch<R>,
+    /// The response to group 0's heartbeat, until the next pulse.
+    pub group0_answer: Option<Effect<R>>,
 }
 
 impl<R> Parts<R> {
@@ -52,6 +54,7 @@ impl<R> Parts<R> {
     pub fn tick(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
         turn.is_disk_stalled =
             self.disk.waiting(turn.now) >= turn.settings.scaled(turn.settings.disk_stall);
+        turn.effects.extend(self.group0_answer.take_if(|_| turn.is_pulse));
         self.control.host.tick_replicas(ticks, turn);
         let backlog = self.shard.tick_replicas(ticks, turn);
         self.control.handle(backlog, turn);
@@ -61,15 +64,16 @@ impl<R> Parts<R> {
         self.exchange(turn);
     }
 
-    /// What follows from the groups' turns for the node.
-    pub fn after_drive(&mut self, turn: &mut Turn<'_, R>) {
+    /// What follows from the groups' turns for the node. Returns whether any group was driven.
+    pub fn after_drive(&mut self, turn: &mut Turn<'_, R>) -> bool {
         let has_group0_moved = self.control.host.after_drive(turn);
-        self.shard.host.after_drive(turn);
+        let have_partitions_moved = self.shard.host.after_drive(turn);
         if has_group0_moved {
             self.control.cluster_moved(turn);
             self.exchange(turn);
         }
         self.leave_out_barred(turn.effects);
+        has_group0_moved || have_partitions_moved
     }
 
     /// A node that was given up and runs all the same has no part in any group, and so never applies its own
@@ -85,7 +89,10 @@ impl<R> Parts<R> {
             effects.retain(|effect| match effect {
                 Effect::Send {
                     to,
-                    message: PeerMessage::Raft { .. } | PeerMessage::GroupHeartbeats { .. },
+                    message:
+                        PeerMessage::Raft { .. }
+                        | PeerMessage::GroupHeartbeats { .. }
+                        | PeerMessage::SleepHeartbeat(_),
                 } => !self.control.host.is_barred(*to),
                 _ => true,
             });
@@ -116,9 +123,10 @@ impl<R> Parts<R> {
                     None => turn.reply(reply, Reply::Refused(Refusal::NoReplica)),
                 }
             }
+            Event::ConfirmSleeping { reply } => self.shard.host.confirm_sleeping(reply, turn),
             Event::RenewLease { partition } => {
                 if let Some(replica) = self.touch(GroupId::of_partition(partition)) {
-                    replica.reads.renew_lease();
+                    replica.renew_lease();
                 }
             }
             Event::Synced { sync } => self.synced(sync, turn),
@@ -265,6 +273,10 @@ impl<R> Parts<R> {
                     }
                 }
             }
+            PeerMessage::SleepHeartbeat(beat) => self.shard.host.sleep_heartbeat(from, &beat, turn),
+            PeerMessage::SleepResponse(response) => {
+                self.shard.host.sleep_response(from, response, turn);
+            }
             PeerMessage::View(state) => {
                 self.control.view_arrived(from, state, Vec::new(), turn);
             }
@@ -326,10 +338,18 @@ impl<R> Parts<R> {
                 turn,
             ));
         }
-        if !answers.is_empty() {
-            let message = PeerMessage::GroupHeartbeatAnswers { sent: turn.now, answers };
-            turn.effects.push(Effect::Send { to: from, message });
+        if answers.is_empty() {
+            return;
         }
+        let may_wait = answers.iter().all(|answer| answer.group == GroupId::CLUSTER);
+        let message = PeerMessage::GroupHeartbeatAnswers { sent: turn.now, answers };
+        let answer = Effect::Send { to: from, message };
+        // The leader's pulse may be faster than this node's: then one response waits for the next heartbeat.
+        turn.effects.extend(if may_wait {
+            self.group0_answer.replace(answer)
+        } else {
+            Some(answer)
+        });
     }
 
     fn synced(&mut self, sync: SyncId, turn: &mut Turn<'_, R>) {

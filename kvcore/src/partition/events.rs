@@ -107,9 +107,16 @@ impl Events {
     /// Whether a command has to remove some.
     #[must_use]
     pub fn are_over(&self, clock_ms: u64) -> bool {
+        self.end_ms() <= clock_ms
+    }
+
+    /// From when on there are events to remove, in unix milliseconds; `u64::MAX` if never.
+    #[must_use]
+    pub fn end_ms(&self) -> u64 {
         match self.are_kept() {
-            true => self.until_ms <= clock_ms,
-            false => self.removed < self.after,
+            true => self.until_ms,
+            false if self.removed < self.after => 0,
+            false => u64::MAX,
         }
     }
 

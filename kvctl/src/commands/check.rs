@@ -172,7 +172,10 @@ fn nodes(status: &ClusterStatus) -> Line {
         // Who is down and leaves already, or holds nothing, is nobody's emergency.
         match (&node.info, node.health) {
             (None, _) if node.state == NodeState::Draining => {
-                complaints.push((Verdict::Warn, format!("{name} is down while draining")));
+                complaints.push((
+                    Verdict::Warn,
+                    format!("{name} is down, and is being removed or replaced"),
+                ));
             }
             (None, _) if node.stage == NodeStage::Replacement => {
                 let detail = format!("the replacement for {name} is down");
@@ -307,7 +310,7 @@ fn old_copies(status: &ClusterStatus, ring: &Ring, told: &Migrations) -> Line {
     let fine = match (old, new) {
         (0, 0) => "none".to_owned(),
         (0, new) => format!("none; new replicas in progress: {new}"),
-        (old, _) => format!("{old}, kept until their plan is finished"),
+        (old, _) => format!("{old}, kept until the grace period ends"),
     };
     Line::new("old copies", &complaints, fine)
 }
@@ -358,7 +361,9 @@ fn plans(status: &ClusterStatus, told: &Migrations) -> Line {
             let detail = format!("plan {id} is paused: `kvctl migrate resume`");
             complaints.push((paused, detail));
         } else if plan.phase == PlanPhase::Moving && plan.copies_paused {
-            let detail = format!("transfers of plan {id} are paused: `kvctl migrate throttle`");
+            let detail = format!(
+                "transfers of plan {id} are paused: `kvctl migrate throttle --bytes-per-second 1GiB`"
+            );
             complaints.push((paused, detail));
         }
         under_way.push(match (plan.phase, plan.grace_ends_at) {
@@ -417,8 +422,8 @@ fn digests(told: &Migrations) -> Line {
         (0, left) => format!("{} not verified yet", count(left, "move")),
         (compared, left) => {
             format!(
-                "all replicas matched after {}; {left} not verified yet",
-                count(compared, "move")
+                "{compared} of {} checked again after the cutover so far, no mismatches",
+                count(compared + left, "move")
             )
         }
     };

@@ -77,7 +77,7 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
             let made = Credentials::create(&dir, &nodes)?;
             let dir = dir.display();
             note(&format!(
-                "{dir} has a directory for each node. Copy it to that node's server, and start the node with \
+                "Copy each node's subdirectory of {dir} to that node's server, and start the node with \
                  `--credentials PATH_OF_COPY`. Then run: kvctl --credentials {dir} init\n{dir}/ca.key and \
                  {dir}/admin.token grant full access: do not copy them to the nodes.\nThe cluster's endpoints are:"
             ));

@@ -14,7 +14,11 @@ use crate::exit::{Exit, Failure};
 /// Ports of neighbouring nodes are this far apart.
 const PORT_STEP: u16 = 10;
 /// Most nodes that a local cluster is for.
-const NODES_MAX: usize = 64;
+const NODES_MAX: usize = 256;
+/// A node is given so many seeds at most.
+const SEEDS_MAX: usize = 16;
+/// So many nodes share a CPU with the default election timeout. More need a longer one, or their heartbeats would fill it.
+const NODES_PER_CPU: usize = 8;
 /// Version of `dev.json`.
 const FORMAT: u32 = 1;
 /// Name of the folder with the credentials of a secure cluster.
@@ -161,10 +165,16 @@ impl Manifest {
         })
     }
 
-    /// Peer addresses of all nodes but this one.
+    /// The election timeout that the nodes need on so many CPUs, in milliseconds; none if the default is enough.
+    pub fn election_timeout_ms(&self, cpus: usize) -> Option<u64> {
+        let per_cpu = self.nodes.len().div_ceil(cpus.max(1));
+        (per_cpu > NODES_PER_CPU).then(|| (per_cpu as u64 * 200).min(20_000))
+    }
+
+    /// Peer addresses of the first nodes but this one.
     pub fn seeds_of(&self, node: &DevNode) -> Vec<String> {
         let others = self.nodes.iter().filter(|other| other.name != node.name);
-        others.map(DevNode::peer_address).collect()
+        others.take(SEEDS_MAX).map(DevNode::peer_address).collect()
     }
 
     /// Peer addresses of the founders.
@@ -350,6 +360,13 @@ mod tests {
         assert_eq!(manifest.nodes[0].peer_address(), "127.0.0.1:7401");
         assert_eq!(manifest.founders().len(), 4);
         assert_eq!(manifest.seeds_of(&manifest.nodes[0]).len(), 5);
+    }
+
+    #[test]
+    fn many_nodes_on_few_cpus_get_a_longer_election_timeout() {
+        let manifest = Manifest::new(&shape(120, 3, 7400), vec![]).expect("a legal shape");
+        assert_eq!([2, 64].map(|cpus| manifest.election_timeout_ms(cpus)), [Some(12_000), None]);
+        assert_eq!(manifest.seeds_of(&manifest.nodes[119]).len(), SEEDS_MAX);
     }
 
     #[test]

@@ -83,7 +83,7 @@ async fn bring_up(
             tokio::spawn(reap(node.name.clone(), child, report.clone()));
         }
     }
-    let deadline = started + wait::READY_TIMEOUT;
+    let deadline = started + wait::ready_timeout(manifest.nodes.len());
     let has_left = |node: &DevNode| has_left(left, node);
     wait::until_all_ok(layout, &manifest.nodes, "/livez", deadline, has_left).await?;
     check_processes(layout, manifest, left).await?;
@@ -144,6 +144,14 @@ async fn found_unless_founded(
     }
     let mut request = InitRequest::new(manifest.founders());
     request.partitions = manifest.partitions;
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    request.election_timeout_ms = manifest.election_timeout_ms(cpus);
+    if let Some(timeout_ms) = request.election_timeout_ms {
+        let (nodes, seconds) = (founders.len(), timeout_ms as f64 / 1000.0);
+        note(&format!(
+            "using an election timeout of {seconds} s, because {nodes} nodes share {cpus} CPUs"
+        ));
+    }
     match client.init(&request).await {
         Ok(answer) => {
             note(&format!("initialised cluster {}, epoch {}", answer.cluster_id, answer.epoch));

@@ -26,6 +26,11 @@ const POLL: Duration = Duration::from_millis(50);
 /// Time for one answer while waiting.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Time for so many nodes to become ready together.
+pub fn ready_timeout(nodes: usize) -> Duration {
+    READY_TIMEOUT.max(Duration::from_secs(2 * nodes as u64))
+}
+
 /// Waits until a node's path answers 200; otherwise the last thing that was seen.
 pub async fn until_ok(
     layout: &Layout,
@@ -33,15 +38,24 @@ pub async fn until_ok(
     path: &str,
     deadline: Instant,
 ) -> Result<(), String> {
+    poll_until_ok(layout, node, path, (POLL, deadline)).await
+}
+
+async fn poll_until_ok(
+    layout: &Layout,
+    node: &DevNode,
+    path: &str,
+    (pause, deadline): (Duration, Instant),
+) -> Result<(), String> {
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         let Err(seen) = probe(layout, node, path, PROBE_TIMEOUT.min(left)).await else {
             return Ok(());
         };
-        if Instant::now() + POLL >= deadline {
+        if Instant::now() + pause >= deadline {
             return Err(format!("{} {path}: {seen}", node.name));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(pause).await;
     }
 }
 
@@ -70,14 +84,16 @@ pub async fn until_all_ok(
     deadline: Instant,
     has_left: impl Fn(&DevNode) -> bool,
 ) -> Result<(), Failure> {
+    // Probes must not take the CPU that many nodes need to start.
+    let pause = POLL.max(Duration::from_millis(10 * nodes.len() as u64));
     let gone = async |node: &DevNode| {
         while !has_left(node) {
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(pause).await;
         }
     };
     let waits = nodes.iter().map(async |node| {
         tokio::select! {
-            answered = until_ok(layout, node, path, deadline) => answered,
+            answered = poll_until_ok(layout, node, path, (pause, deadline)) => answered,
             () = gone(node) => Ok(()),
         }
     });
@@ -86,7 +102,7 @@ pub async fn until_all_ok(
     if seen.is_empty() {
         return Ok(());
     }
-    let seconds = READY_TIMEOUT.as_secs();
+    let seconds = ready_timeout(nodes.len()).as_secs();
     let message = format!("not ready within {seconds} s; last errors: {}", seen.join("; "));
     let logs = layout.log_file("NAME");
     Err(Failure::new(Exit::Unreachable, message).with_hint(format!("see {}", logs.display())))

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use kvcore::cluster::{ClusterState, FOUNDING_REVISION};
 use kvcore::decisions::bootstrap::{
     self, Candidate, Founded, FoundingOptions, FoundingStart, InitError, Membership,
@@ -10,19 +11,23 @@ use kvcore::decisions::bootstrap::{
 use kvcore::{ClusterId, Event, Level, Revision};
 use placement::Epoch;
 use storage::{AcceptError, Database, store_failed};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::seeds::Seeds;
 use crate::core_handle::CoreHandle;
 use crate::identity::local::LocalNode;
 use crate::rpc::messages::{Identity, PeerAnswer, PeerRefusal, PeerRequest};
 use crate::runtime::clock;
-use crate::transport::Peers;
+use crate::transport::{AddressCallError, ConnectError, Peers};
 
 /// Time for a founder to say who it is.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for a founder to accept a cluster, durably, and to create its replicas.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// That time grows by this for each founder, since they may share a machine.
+const ACCEPT_TIMEOUT_EACH: Duration = Duration::from_millis(250);
+/// Pause before a founder is dialled again.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 /// Time for the core to put an accepted view in force.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -54,10 +59,7 @@ pub(crate) async fn init(
             (state, FoundingStart::Fresh)
         }
     };
-    let missing = candidates.iter().filter(|it| it.member.is_none());
-    for (so_far, candidate) in (accepted..).zip(missing) {
-        accept_at(peers, candidate, &state, (so_far, candidates.len())).await?;
-    }
+    accept_at_all(peers, &candidates, &state).await?;
     Ok(Founded::of(&state, candidates, start))
 }
 
@@ -125,18 +127,56 @@ async fn epoch_at(peers: &Peers, address: &str) -> Result<Epoch, InitError> {
     Err(InitError::Unreachable { address: address.to_owned(), reason })
 }
 
-/// Has one founder accept the state; `progress` is how many of how many have.
+/// Has the founders accept the state that have not yet. The first decides between rival attempts. The others follow
+/// together, because a node that has accepted keeps dialling those that have not.
+async fn accept_at_all(
+    peers: &Peers,
+    candidates: &[Candidate],
+    state: &ClusterState,
+) -> Result<(), InitError> {
+    let missing: Vec<_> = candidates.iter().filter(|it| it.member.is_none()).collect();
+    let (first, others) = missing.split_at(missing.len().min(1));
+    let mut accepted_so_far = candidates.len() - missing.len();
+    for together in [first, others] {
+        let accepts = together.iter().map(|it| accept_at(peers, it, state, candidates.len()));
+        let results = join_all(accepts).await;
+        accepted_so_far += results.iter().flatten().count();
+        if let Some(mut error) = results.into_iter().find_map(Result::err) {
+            if let InitError::Interrupted { accepted, .. } = &mut error {
+                *accepted = accepted_so_far;
+            }
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
+/// Has one of so many founders accept the state.
 async fn accept_at(
     peers: &Peers,
     candidate: &Candidate,
     state: &ClusterState,
-    progress: (usize, usize),
+    founders: usize,
 ) -> Result<(), InitError> {
     let address = candidate.address.clone();
     let cluster = state.cluster;
-    let deadline = Instant::now() + ACCEPT_TIMEOUT;
-    let request = PeerRequest::AcceptFounding(Box::new(state.clone()));
-    let reason = match peers.call_address(&address, request, deadline).await {
+    let deadline = Instant::now() + ACCEPT_TIMEOUT + ACCEPT_TIMEOUT_EACH * founders as u32;
+    let response = loop {
+        let request = PeerRequest::AcceptFounding(Box::new(state.clone()));
+        match peers.call_address(&address, request, deadline).await {
+            // It was there a moment ago, and may be busy with the nodes that have accepted.
+            Err(AddressCallError::Connect(
+                ConnectError::Silent { .. } | ConnectError::Protocol { .. },
+            )) => {
+                sleep(ACCEPT_PAUSE).await;
+            }
+            response => break response,
+        }
+        if Instant::now() >= deadline {
+            break Err(AddressCallError::Deadline { address: address.clone() });
+        }
+    };
+    let reason = match response {
         Ok((_, PeerAnswer::FoundingAccepted)) => return Ok(()),
         Ok((_, PeerAnswer::Refused(PeerRefusal::OtherCluster { cluster: theirs }))) => {
             return Err(InitError::OtherCluster { address, theirs, ours: cluster });
@@ -147,8 +187,7 @@ async fn accept_at(
         Ok(_) => "unexpected response".to_owned(),
         Err(error) => error.to_string(),
     };
-    let (accepted, founders) = progress;
-    Err(InitError::Interrupted { cluster, accepted, founders, address, reason })
+    Err(InitError::Interrupted { cluster, accepted: 0, founders, address, reason })
 }
 
 /// Lets this node accept a cluster, once for ever.

@@ -12,7 +12,6 @@ use kvcore::cluster::{ClusterCommand, ClusterOutcome, PlanProposal};
 use kvcore::decisions::eviction::{Eviction, EvictionTimers};
 use migration::PlanKind;
 use placement::{Change, NodeId};
-use tokio::time::sleep;
 
 use crate::core_handle::groups::GroupTable;
 use crate::observability::alarms::{Alarms, Standing};
@@ -24,8 +23,6 @@ use crate::status::plans::{name_of, with_names};
 use crate::status::words::all_of;
 use crate::view::{View, ViewHandle};
 
-/// How often it is looked who is down.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Time for other nodes to tell what they hold, and for group 0 to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,7 +40,7 @@ impl Evictor {
     pub async fn run(self) {
         let mut timers = EvictionTimers::default();
         loop {
-            sleep(LOOK_EVERY).await;
+            clock::next_second().await;
             let Some(view) = self.view.load() else { continue };
             let now = clock::now();
             timers.observe(&view.state, self.view.age().unwrap_or_default(), now);
@@ -98,17 +95,18 @@ impl Evictor {
         let names = all_of(nodes.iter().map(|node| name_of(view, *node)));
         let reason = with_names(&reason, view);
         let (lost, help) = match nodes.iter().any(|node| view.state.is_barred(*node)) {
-            true => {
-                (format!("{names} will not come back"), "Add a node with `kvctl join`".to_owned())
-            }
+            true => (
+                format!("{names} will not come back"),
+                "Join a spare with `kvctl join SPARE --now`".to_owned(),
+            ),
             false => (
                 format!("{names} has been down for too long"),
-                format!("Restart {names}, or add another node with `kvctl join`"),
+                format!(
+                    "Restart {names}, or join a spare in the same zone with `kvctl join SPARE --now`"
+                ),
             ),
         };
-        let detail = format!(
-            "{lost}, and the affected replicas cannot be rebuilt elsewhere: {reason}. {help}"
-        );
+        let detail = format!("{lost}. {help}. Automatic repair is not possible, because {reason}");
         if self.alarms.set_standing(Standing::Unrepaired, Some(detail.clone())) {
             tracing::warn!(node = %names, "{detail}");
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use kvcore::Time;
 
+use crate::pacer::Pacer;
 use crate::runtime::clock;
 
 /// The longest that a command should be on its way.
@@ -35,6 +36,7 @@ struct Shared {
     /// When to look again, on the core's clock.
     look_at: AtomicU64,
     pace: Mutex<Pace>,
+    pacer: Pacer,
 }
 
 /// A part of the budget, given back when it is dropped.
@@ -45,6 +47,7 @@ pub struct Reservation {
     /// What of them takes room from others: half of it at most, so that a huge command finds a place sometimes, and
     /// small ones beside it.
     counted: usize,
+    since: Time,
 }
 
 impl Budget {
@@ -63,20 +66,27 @@ impl Budget {
             allowed: AtomicUsize::new(pace.allowed),
             look_at: AtomicU64::new(0),
             pace: Mutex::new(pace),
+            pacer: Pacer::default(),
         };
         Self { shared: Arc::new(shared) }
+    }
+
+    /// The pacer that hears how long each reservation was held.
+    pub(super) fn pacer(&self) -> &Pacer {
+        &self.shared.pacer
     }
 
     /// Takes a part of the budget for a command whose client waits for so long; none if it would wait longer.
     #[must_use]
     pub fn reserve(&self, bytes: usize, patience: Duration) -> Option<Reservation> {
         let shared = &self.shared;
-        shared.look(clock::now());
+        let since = clock::now();
+        shared.look(since);
         let allowed = shared.allowed.load(Ordering::Relaxed);
         let counted = bytes.min(allowed / 2);
         let used = shared.used.fetch_add(counted, Ordering::Relaxed);
         if used == 0 || used.saturating_add(counted) <= room(allowed, bytes, patience) {
-            return Some(Reservation { shared: Arc::clone(shared), bytes, counted });
+            return Some(Reservation { shared: Arc::clone(shared), bytes, counted, since });
         }
         shared.used.fetch_sub(counted, Ordering::Relaxed);
         shared.lock().was_full = true;
@@ -118,6 +128,7 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         self.shared.used.fetch_sub(self.counted, Ordering::Relaxed);
         self.shared.done.fetch_add(self.bytes, Ordering::Relaxed);
+        self.shared.pacer.note_write(clock::now().since(self.since));
     }
 }
 

@@ -143,6 +143,12 @@ impl GroupTable {
     pub fn load(&self) -> Guard<Arc<Groups>> {
         self.current.load()
     }
+
+    /// The same, to be held for longer.
+    #[must_use]
+    pub fn load_full(&self) -> Arc<Groups> {
+        self.current.load_full()
+    }
 }
 
 /// The core thread's side of the table.

@@ -21,6 +21,7 @@ use placement::{Epoch, NodeId, PartitionId};
 use tokio::sync::oneshot;
 
 use crate::identity::admission::CoreInbox;
+use crate::pacer::Pacer;
 
 pub use budget::{Budget, Reservation};
 pub(crate) use reply::refusal_of;
@@ -43,6 +44,8 @@ pub enum Input {
     Event(Event<ReplyTo>),
     /// Somebody wants to know how the replicas are.
     Summaries(oneshot::Sender<Vec<GroupSummary>>),
+    /// Somebody wants to know how many turns have driven a group, and how many replicas are awake.
+    Activity(oneshot::Sender<(u64, usize)>),
     /// Somebody wants to know how the copies are to replicas of groups that are led here.
     Copies(oneshot::Sender<Vec<(GroupId, ReplicaId, CopyState)>>),
     /// Somebody wants to know what the core has measured.
@@ -78,6 +81,12 @@ impl CoreHandle {
     #[must_use]
     pub fn budget(&self) -> &Budget {
         &self.budget
+    }
+
+    /// The pacer, which learns how long the core takes for clients' writes.
+    #[must_use]
+    pub fn pacer(&self) -> &Pacer {
+        self.budget.pacer()
     }
 
     /// Hands over a client's command. If there is no room, `reply` says so at once.
@@ -149,6 +158,11 @@ impl CoreHandle {
         self.ask(Input::Summaries).await
     }
 
+    /// How many turns have driven a group, and how many replicas are awake.
+    pub async fn activity(&self) -> (u64, usize) {
+        self.ask(Input::Activity).await
+    }
+
     /// The copies to replicas of groups that are led here; empty if the core has stopped.
     pub async fn copies(&self) -> Vec<(GroupId, ReplicaId, CopyState)> {
         self.ask(Input::Copies).await
@@ -200,6 +214,7 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
     match event {
         Event::Write { reply, .. }
         | Event::Read { reply, .. }
+        | Event::ConfirmSleeping { reply }
         | Event::Cluster { reply, .. }
         | Event::RecoverGroup0 { reply, .. }
         | Event::TransferLeadership { reply, .. } => Some(reply),

@@ -1,4 +1,4 @@
-//! Threads for the work of the core that may wait for the disk: reading logs and what has expired on one, snapshots and
+//! Threads for the work of the core that may wait for the disk: short reads on one, measuring snapshots and
 //! sweeps on another, digests on a third and those that nothing waits for on a fourth, so that a follower that
 //! lags does not wait behind a copy, nor a move behind a scrub. All but the first run at low priority. A fifth
 //! starts the compactions that RocksDB does not start by itself.
@@ -17,10 +17,9 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use kvcore::group::DUE_ROWS_MAX;
 use kvcore::partition::PartitionState;
 use kvcore::snapshot::BuiltSnapshot;
-use kvcore::snapshot::SnapshotManifest;
-use kvcore::{Event, Generation, GroupId, LogIndex};
+use kvcore::{Event, Generation, GroupId, LogIndex, SnapshotId};
 use placement::{NodeId, PartitionBits, PartitionId};
-use storage::snapshot::BuildError;
+use storage::snapshot::{BuildError, Snapshots};
 use storage::{Compactor, Database, DiskGuard, ReadPoint, chain, store_failed};
 
 use crate::core_handle::CoreHandle;
@@ -33,8 +32,8 @@ use crate::runtime::threads::lower_priority;
 pub(super) enum Job {
     FetchEntries { group: GroupId, low: LogIndex, high: LogIndex, bytes_max: u64 },
     FindExpired { group: GroupId, generation: Generation, times_ms: (u64, u64) },
-    BuildSnapshot { group: GroupId },
-    DropSnapshot { manifest: Box<SnapshotManifest> },
+    BuildSnapshot { group: GroupId, is_streamed: bool },
+    DropSnapshot { id: SnapshotId },
     SweepGeneration { partition: PartitionId, generation: Generation },
     ReclaimLog { group: GroupId },
     ComputeDigest(Box<WantedDigest>),
@@ -77,6 +76,7 @@ type NewestDigests = Arc<Mutex<HashMap<GroupId, LogIndex>>>;
 pub(super) struct Workshop {
     pub node: NodeId,
     pub database: Database,
+    pub snapshots: Snapshots,
     pub core: CoreHandle,
     pub disk: Arc<DiskGuard>,
     /// A fault of tests: digests say that one sub-range differs.
@@ -93,15 +93,13 @@ const TIDY_AFTER: Duration = Duration::from_secs(2);
 /// It waits at the most this long.
 const TIDY_WITHIN: Duration = Duration::from_secs(30);
 
-/// How often it is checked whether a compaction is due.
+/// How often it is checked whether a compaction is due, and the same while the store does not change.
 const COMPACTOR_POLL: Duration = Duration::from_millis(250);
+const IDLE_POLL: Duration = Duration::from_secs(1);
 
 /// Snapshots and sweeps take what others leave. Somebody waits for digests, with a patience that ends.
 const BULK_NICENESS: i32 = 19;
 const VERIFY_NICENESS: i32 = 5;
-
-/// Bytes per second that are read for digests that nothing waits for: 120 GB an hour.
-const SCRUB_BYTES_PER_SECOND: u64 = 32 << 20;
 
 /// The sub-range in which a corrupted digest differs.
 const CORRUPTED_SUB_RANGE: usize = 7;
@@ -139,15 +137,17 @@ impl Background {
 
     pub fn start(&self, job: Job) {
         match &job {
-            Job::FetchEntries { .. } | Job::FindExpired { .. } => self.log.start(job),
+            Job::FetchEntries { .. }
+            | Job::FindExpired { .. }
+            | Job::BuildSnapshot { is_streamed: true, .. }
+            | Job::DropSnapshot { .. } => self.log.start(job),
             Job::ComputeDigest(wanted) => {
                 let mut newest = lock(&self.newest_digests);
                 newest.insert(wanted.group, wanted.index);
                 drop(newest);
                 if wanted.at_leisure { &self.scrub } else { &self.verify }.start(job);
             }
-            Job::BuildSnapshot { .. }
-            | Job::DropSnapshot { .. }
+            Job::BuildSnapshot { is_streamed: false, .. }
             | Job::SweepGeneration { .. }
             | Job::ReclaimLog { .. } => self.bulk.start(job),
         }
@@ -224,7 +224,9 @@ impl Workshop {
             if deleted_at.is_some_and(|at: Instant| is_quiet || at.elapsed() >= TIDY_WITHIN) {
                 deleted_at = None;
                 let mut is_first = true;
-                self.database.reclaim_deleted(|| {
+                self.database.reclaim_deleted(|compacted| {
+                    let is_wanted = || jobs.is_empty() && !self.is_stopping();
+                    self.core.pacer().pace_thread(compacted, is_wanted);
                     let has_turn = std::mem::take(&mut is_first) || jobs.is_empty();
                     has_turn && !self.is_stopping()
                 });
@@ -235,11 +237,14 @@ impl Workshop {
     /// Runs the compactions that are due, until the queue is closed.
     fn compact(&self, jobs: &Receiver<Job>) {
         let mut compactor = Compactor::new(self.database.clone(), Arc::clone(&self.disk));
-        while let Err(RecvTimeoutError::Timeout) = jobs.recv_timeout(COMPACTOR_POLL) {
+        let (mut pause, mut changes) = (COMPACTOR_POLL, 0);
+        while let Err(RecvTimeoutError::Timeout) = jobs.recv_timeout(pause) {
             for (partition, reason) in compactor.step(Instant::now()) {
                 let group = GroupId::of_partition(partition);
                 self.core.tell(Event::DataUnreadable { group, reason });
             }
+            let is_idle = std::mem::replace(&mut changes, self.database.changes()) == changes;
+            pause = if is_idle { IDLE_POLL } else { COMPACTOR_POLL };
         }
     }
 
@@ -258,15 +263,11 @@ impl Workshop {
             Job::FindExpired { group, generation, times_ms } => {
                 self.find_expired(group, generation, times_ms);
             }
-            Job::BuildSnapshot { group } => {
-                let snapshot = self.build(group);
+            Job::BuildSnapshot { group, is_streamed } => {
+                let snapshot = self.build(group, is_streamed);
                 self.core.tell(Event::SnapshotBuilt { group, snapshot });
             }
-            Job::DropSnapshot { manifest } => {
-                if let Err(error) = self.database.snapshots().discard(manifest.id) {
-                    tracing::warn!(id = %manifest.id, %error, "cannot delete a snapshot file");
-                }
-            }
+            Job::DropSnapshot { id } => self.snapshots.discard(id),
             Job::ComputeDigest(wanted) => self.digest(&wanted),
             Job::ReclaimLog { group } => self.database.reclaim_log(group),
             Job::SweepGeneration { partition, generation } => {
@@ -293,18 +294,10 @@ impl Workshop {
             // Nobody waits for it any more.
             Some(_) if !self.is_digest_wanted(wanted) => return,
             Some(bits) => {
-                let (began, mut read) = (Instant::now(), 0);
+                let is_wanted = || !self.is_stopping() && self.is_digest_wanted(wanted);
                 let pace = |bytes: usize| {
-                    read += bytes as u64;
-                    if wanted.at_leisure {
-                        let due =
-                            Duration::from_secs_f64(read as f64 / SCRUB_BYTES_PER_SECOND as f64);
-                        std::thread::sleep(due.saturating_sub(began.elapsed()));
-                    }
-                    match self.is_stopping() || !self.is_digest_wanted(wanted) {
-                        true => ControlFlow::Break(()),
-                        false => ControlFlow::Continue(()),
-                    }
+                    self.core.pacer().pace_thread(bytes as u64, is_wanted);
+                    if is_wanted() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 };
                 match wanted.point.partition_digest(partition, generation, state, bits, pace) {
                     Ok(None) => return,
@@ -327,16 +320,16 @@ impl Workshop {
         lock(&self.newest_digests).get(&wanted.group) == Some(&wanted.index)
     }
 
-    fn build(&self, group: GroupId) -> Option<BuiltSnapshot> {
-        if !self.disk.has_room_for(self.bytes_of(group)).unwrap_or(true) {
-            self.tell_build(group, Some("not enough free disk space for the snapshot"));
-            return None;
-        }
-        let mut pace = |_bytes| match self.stopping.load(Ordering::Relaxed) {
-            true => ControlFlow::Break(()),
-            false => ControlFlow::Continue(()),
+    fn build(&self, group: GroupId, is_streamed: bool) -> Option<BuiltSnapshot> {
+        let mut pace = |bytes: usize| {
+            self.core.pacer().pace_thread(bytes as u64, || !self.is_stopping());
+            if self.is_stopping() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        match self.database.snapshots().build(group, self.node, &mut pace) {
+        let built = match is_streamed {
+            true => self.snapshots.open(group, self.node),
+            false => self.snapshots.measure(group, self.node, &mut pace),
+        };
+        match built {
             Ok(built) => {
                 self.tell_build(group, None);
                 Some(built)
@@ -364,12 +357,5 @@ impl Workshop {
             let partition = group.label();
             tracing::warn!(%partition, "cannot create a snapshot for another node: {trouble}");
         }
-    }
-
-    /// Bytes of a replica's data on disk, roughly; 0 if that cannot be seen.
-    fn bytes_of(&self, group: GroupId) -> u64 {
-        let Some(partition) = group.partition() else { return 0 };
-        let Ok(Some((record, _))) = self.database.read_point().replica(group) else { return 0 };
-        self.database.bytes_on_disk(partition, record.generation)
     }
 }

@@ -88,9 +88,12 @@ impl Executor {
                 self.prefetcher.warm(store, partition, generation, rows);
             }
             Effect::LoadChanged(load) => self.load.changed(load),
-            Effect::BuildSnapshot { group } => self.background.start(Job::BuildSnapshot { group }),
+            Effect::BuildSnapshot { group } => {
+                let is_streamed = self.level() >= Level::TENTH;
+                self.background.start(Job::BuildSnapshot { group, is_streamed });
+            }
             Effect::DropSnapshot { group: _, manifest } => {
-                self.background.start(Job::DropSnapshot { manifest: Box::new(manifest) });
+                self.background.start(Job::DropSnapshot { id: manifest.id });
             }
             Effect::ReceiveSnapshot { group, manifest, generation } => {
                 self.snapshots.receive(group, manifest, generation);

@@ -16,8 +16,9 @@ use kvcore::cluster::ClusterState;
 use kvcore::storage::Boot;
 use kvcore::{Core, CoreConfig, Event};
 use metrics::{Histogram, histogram};
+use storage::snapshot::Snapshots;
 use storage::{Database, DiskGuard, StoreHandle, SyncThread, SyncWatch};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use crate::core_handle::groups::{GroupTable, GroupWriter};
 use crate::core_handle::{CoreHandle, Input, ReplyTo};
@@ -55,6 +56,7 @@ pub(crate) struct CoreThread {
     pub disk: Arc<DiskGuard>,
     pub copies: CopyControl,
     pub copy_threads: Threads,
+    pub snapshots: Snapshots,
 }
 
 /// The running thread.
@@ -63,6 +65,8 @@ pub(crate) struct Started {
     /// Told when what was found on disk is in the tables.
     pub booted: oneshot::Receiver<()>,
     pub syncs: SyncWatch,
+    /// Changes with every sync.
+    pub synced: watch::Receiver<()>,
 }
 
 impl CoreThread {
@@ -72,16 +76,20 @@ impl CoreThread {
     /// When the system starts no thread.
     pub fn spawn(self) -> std::io::Result<Started> {
         let Self { config, boot, database, handle, inputs, view, groups, peers, alarms, .. } = self;
-        let Self { disk, copies, copy_threads: threads, admissions, .. } = self;
+        let Self { disk, copies, copy_threads: threads, admissions, snapshots, .. } = self;
         // A node that stopped between accepting a cluster and creating its replicas has accepted a
         // view and none in force: the core is given it again, before any message.
         let accepted = match &boot.view {
             Some(_) => None,
             None => database.accepted_view().map_err(std::io::Error::other)?,
         };
+        let (note_sync, synced) = watch::channel(());
         let sync = SyncThread::spawn(database.clone(), {
             let handle = handle.clone();
-            move |sync| handle.tell(Event::Synced { sync })
+            move |sync| {
+                handle.tell(Event::Synced { sync });
+                note_sync.send_replace(());
+            }
         })?;
         let syncs = sync.watch();
         let executor = Executor {
@@ -90,6 +98,7 @@ impl CoreThread {
             background: Background::spawn(Workshop {
                 node: config.node,
                 database: database.clone(),
+                snapshots,
                 core: handle.clone(),
                 disk: Arc::clone(&disk),
                 corrupt_digest: config.faults.corrupt_digest(),
@@ -127,7 +136,7 @@ impl CoreThread {
             Runner { store, inputs, executor, booted: Some(tell_booted) }
                 .run(config, boot, accepted);
         })?;
-        Ok(Started { thread, booted, syncs })
+        Ok(Started { thread, booted, syncs, synced })
     }
 }
 
@@ -211,6 +220,7 @@ fn take(input: Input, core: &Core<ReplyTo>, events: &mut Vec<Event<ReplyTo>>) ->
         Input::Event(event) => events.push(event),
         // Whoever asked and left does not mind.
         Input::Summaries(reply) => drop(reply.send(core.summaries())),
+        Input::Activity(reply) => drop(reply.send((core.busy_turns(), core.awake()))),
         Input::Copies(reply) => drop(reply.send(core.copies())),
         Input::Vitals(reply) => drop(reply.send(core.vitals(clock::now()))),
         Input::Stop => return false,

@@ -65,8 +65,8 @@ struct Shared {
     peers: Mutex<Peers>,
     /// Held while a peer is admitted, so that the core hears of it before any of its messages.
     admitting: Mutex<()>,
-    /// Held while `PEERS` is written.
-    saving: Mutex<()>,
+    /// What `PEERS` holds. Locked while it is written.
+    saved: Mutex<BTreeMap<NodeId, Admitted>>,
     alarms: Alarms,
     fence: watch::Sender<Option<Fenced>>,
 }
@@ -149,7 +149,7 @@ impl Admissions {
             is_durable: OnceCell::new(),
             peers: Mutex::new(Peers { admitted, ..Peers::default() }),
             admitting: Mutex::default(),
-            saving: Mutex::default(),
+            saved: Mutex::default(),
             alarms,
             fence: watch::Sender::new(None),
         }))
@@ -262,10 +262,15 @@ impl Admissions {
 
     /// Nobody waits for this. After a crash, the peer is judged against one of its earlier starts.
     fn save(&self, directory: &Path) {
-        let _alone = self.0.saving.lock();
+        let mut saved = self.0.saved.lock().unwrap_or_else(PoisonError::into_inner);
         let admitted = self.peers().admitted.clone();
-        if let Err(error) = Note::Peers.write(directory, &admitted) {
-            tracing::debug!(%error, "cannot record the incarnations of peers");
+        // Peers that connect at the same time share a write.
+        if admitted == *saved {
+            return;
+        }
+        match Note::Peers.write(directory, &admitted) {
+            Ok(()) => *saved = admitted,
+            Err(error) => tracing::debug!(%error, "cannot record the incarnations of peers"),
         }
     }
 

@@ -6,17 +6,22 @@ use std::time::{Duration, Instant};
 use kvcore::Event;
 use kvcore::flow::Pressure;
 use kvcore::message::DiskRoom;
+use metrics::gauge;
 use storage::{Database, DiskGuard};
+use tokio::sync::watch;
 
 use crate::core_handle::CoreHandle;
 use crate::observability::log_once::LogOnce;
 use crate::rate_limits::Limiter;
 use crate::router::Router;
+use crate::runtime::clock::next_second;
 use crate::snapshot::SnapshotSource;
 use crate::status::node_report::{Reporter, ReporterParts};
 
 /// How often store and replicas are looked at.
 const HOUSEKEEPING: Duration = Duration::from_secs(1);
+/// Thousands of replicas are summarised only this often while none has work.
+const SUMMARIES_AGE_MAX: Duration = Duration::from_secs(10);
 /// How often it is looked how full the disk is: a fast one takes a hundred MiB in that time.
 const DISK_POLL: Duration = Duration::from_millis(100);
 
@@ -28,7 +33,12 @@ pub(super) async fn await_readiness(router: Arc<Router>) {
 }
 
 /// Tells the core how much room the disk has, and writes out what memory holds where that is scarce.
-pub(super) async fn watch_disk(disk: Arc<DiskGuard>, database: Database, core: CoreHandle) {
+pub(super) async fn watch_disk(
+    disk: Arc<DiskGuard>,
+    database: Database,
+    core: CoreHandle,
+    mut synced: watch::Receiver<()>,
+) {
     let checks = LogOnce::default();
     let mut told = DiskRoom::Enough;
     loop {
@@ -57,12 +67,16 @@ pub(super) async fn watch_disk(disk: Arc<DiskGuard>, database: Database, core: C
             Ok(Err(_known)) => {}
             Err(_interrupted) => return,
         }
-        tokio::time::sleep(DISK_POLL).await;
+        pause(&mut synced, told == DiskRoom::Enough).await;
     }
 }
 
 /// Tells the core how close the store is to stalling writes.
-pub(super) async fn watch_pressure(database: Database, core: CoreHandle) {
+pub(super) async fn watch_pressure(
+    database: Database,
+    core: CoreHandle,
+    mut synced: watch::Receiver<()>,
+) {
     let mut told = Pressure::default();
     loop {
         let database = database.clone();
@@ -71,23 +85,42 @@ pub(super) async fn watch_pressure(database: Database, core: CoreHandle) {
         if std::mem::replace(&mut told, pressure) != pressure {
             core.deliver(Event::StorePressure(pressure)).await;
         }
-        tokio::time::sleep(DISK_POLL).await;
+        pause(&mut synced, told == Pressure::default()).await;
     }
+}
+
+/// Waits for the next look at the store: up to a second while all is well and nothing is written.
+async fn pause(synced: &mut watch::Receiver<()>, is_well: bool) {
+    if is_well && synced.has_changed().is_ok_and(|has_changed| !has_changed) {
+        tokio::select! {
+            () = next_second() => return,
+            _ = synced.changed() => {}
+        }
+    }
+    synced.mark_unchanged();
+    tokio::time::sleep(DISK_POLL).await;
 }
 
 /// Looks at store and replicas from time to time.
 pub(super) async fn keep_house(router: Arc<Router>, reporter: Reporter, snapshots: SnapshotSource) {
     let ReporterParts { core, database, .. } = reporter.parts().clone();
+    let mut noted = (None, Instant::now());
     loop {
         let store = database.clone();
         if tokio::task::spawn_blocking(move || store.publish_stats()).await.is_err() {
             return;
         }
-        let now = core.summaries().await;
-        reporter.note(now);
+        let (busy_turns, awake) = core.activity().await;
+        gauge!("ringkv_replicas_awake").set(awake as f64);
+        if noted.0 != Some(busy_turns) || noted.1.elapsed() >= SUMMARIES_AGE_MAX {
+            noted = (Some(busy_turns), Instant::now());
+            reporter.note_summaries(core.summaries().await);
+        }
+        reporter.note_requests();
         snapshots.tidy();
+        router.store().listings.tidy();
         core.hint(Event::Misrouted { per_mille: router.take_misrouted_per_mille() });
-        tokio::time::sleep(HOUSEKEEPING).await;
+        next_second().await;
     }
 }
 
@@ -97,7 +130,7 @@ pub(super) async fn share_rate_limits(limiter: Limiter, router: Arc<Router>) {
         if let Some(view) = router.view() {
             limiter.take_over(&view.state.rate_limits, view.state.nodes.len());
         }
-        tokio::time::sleep(HOUSEKEEPING).await;
+        next_second().await;
         let Some(asked) = limiter.asked() else { continue };
         // Without an answer the last shares hold.
         if let Ok(shares) = router.rate_shares(asked, Instant::now() + HOUSEKEEPING).await {

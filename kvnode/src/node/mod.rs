@@ -7,12 +7,12 @@ mod housekeeping;
 mod peer_requests;
 mod peer_service;
 pub mod service;
+mod start;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -23,10 +23,10 @@ use kvcore::decisions::bootstrap::{FoundingOptions, InitError, SeedInCluster};
 use kvcore::event::Alarm;
 use kvcore::group::GroupSummary;
 use kvcore::report::NodeReport;
-use kvcore::{ClusterClock, ClusterId, CoreConfig, Event, Faults, Settings};
-use placement::{NodeId, NodeName, Weight, Zone};
-use storage::{Database, DiskGuard, OpenError, StorageSettings};
-use thiserror::Error;
+use kvcore::{ClusterClock, ClusterId, CoreConfig, Event};
+use placement::NodeId;
+use storage::snapshot::Snapshots;
+use storage::{Database, DiskGuard};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
@@ -47,20 +47,20 @@ use crate::observability::logging;
 use crate::observability::traffic::Traffic;
 use crate::rate_limits::Limiter;
 use crate::replica::scan::Listings;
-use crate::replica::store::{LocalStore, ServedCounters};
+use crate::replica::store::LocalStore;
 use crate::router::Router;
 use crate::runtime::{clock, listen};
 use crate::snapshot;
 use crate::snapshot::{ChunkFault, CopyControl, SnapshotSource};
 use crate::status::changes::{Observer, Observing};
 use crate::status::node_report::{Reporter, ReporterParts};
-use crate::tls::Credentials;
 use crate::transport::{Listener, Peers};
 use crate::view::ViewHandle;
 use crate::watch::Watches;
 use credentials::keep_credentials;
 use housekeeping::{keep_house, share_rate_limits, watch_disk, watch_pressure};
 use peer_service::PeerCalls;
+pub use start::{NodeConfig, StartError};
 
 /// Time to give leaderships away before the node stops all the same.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -70,67 +70,6 @@ const END_TIMEOUT: Duration = Duration::from_secs(4);
 const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
 /// How often it is checked whether leaderships are gone.
 const HAND_OVER_POLL: Duration = Duration::from_millis(20);
-
-/// What a node is started with.
-#[derive(Clone, Debug)]
-pub struct NodeConfig {
-    /// Its name, unique in its cluster.
-    pub name: NodeName,
-    /// The zone whose loss it would not survive.
-    pub zone: Zone,
-    /// Its share of the data relative to other nodes.
-    pub weight: Weight,
-    /// Where its data is.
-    pub data_dir: PathBuf,
-    /// Where it listens for other nodes; port 0 takes a free one.
-    pub peer_listen: SocketAddr,
-    /// Where other nodes reach it, as `host:port`; the address listened on if not given.
-    pub peer_advertised: Option<String>,
-    /// Where clients reach it, as `host:port`.
-    pub client_advertised: String,
-    /// Peer addresses of nodes that may know the cluster.
-    pub seeds: Vec<String>,
-    /// The longest value taken, in bytes.
-    pub value_bytes_max: usize,
-    /// Writes of clients are refused when the disk has fewer bytes free.
-    pub disk_reserve_bytes: u64,
-    /// What an operator may set about the store.
-    pub storage: StorageSettings,
-    /// Times and limits of the core.
-    pub settings: Settings,
-    /// How the node proves who it is; without them everybody is trusted.
-    pub credentials: Option<Credentials>,
-    /// Deliberate faults, for tests.
-    pub faults: Faults,
-    /// A file that says where plans are to be held back; only tests name one.
-    #[cfg(feature = "faults")]
-    pub hold_file: Option<PathBuf>,
-}
-
-/// Why a node did not start.
-#[derive(Debug, Error)]
-pub enum StartError {
-    /// The peer address cannot be listened on.
-    #[error("cannot listen for other nodes on {address}")]
-    Listen {
-        /// The address.
-        address: SocketAddr,
-        /// The system's word.
-        source: std::io::Error,
-    },
-    /// The store does not open.
-    #[error(transparent)]
-    Storage(#[from] OpenError),
-    /// The data directory is fenced.
-    #[error("{}", .0.explain(.1))]
-    Fenced(Box<crate::identity::admission::Fenced>, PathBuf),
-    /// The opening of the store was interrupted.
-    #[error("interrupted while opening the store")]
-    Interrupted(#[from] tokio::task::JoinError),
-    /// A thread cannot be started.
-    #[error("cannot start a thread")]
-    Thread(#[source] std::io::Error),
-}
 
 /// What a node says of itself.
 #[derive(Clone, Debug)]
@@ -247,7 +186,7 @@ impl Node {
             value_bytes_max: config.value_bytes_max,
             // Late enough that few renewals are for nothing, early enough for a slow round.
             renew_within: lease / 3,
-            counters: ServedCounters::default(),
+            counters: Default::default(),
             hot_keys: HotKeys::default(),
             limiter: limiter.clone(),
             faults: config.faults,
@@ -268,8 +207,9 @@ impl Node {
             disk: Arc::clone(&disk),
             alarms: alarms.clone(),
         });
+        let offers = Snapshots::new(database.clone());
         let snapshots = SnapshotSource::new(
-            database.clone(),
+            offers.clone(),
             core.clone(),
             copy_threads.clone(),
             view.clone(),
@@ -287,7 +227,7 @@ impl Node {
             traffic: traffic.clone(),
         };
 
-        let Started { thread, booted, syncs } = CoreThread {
+        let Started { thread, booted, syncs, synced } = CoreThread {
             config: CoreConfig {
                 node: identity.node,
                 provenance: admissions.provenance(),
@@ -310,6 +250,7 @@ impl Node {
             disk: Arc::clone(&disk),
             copies: copies.clone(),
             copy_threads,
+            snapshots: offers,
         }
         .spawn()
         .map_err(StartError::Thread)?;
@@ -341,8 +282,9 @@ impl Node {
         let mut tasks = Tasks::default();
         tasks.spawn(registrar.run());
         tasks.spawn(keeper.run());
-        tasks.spawn(watch_disk(Arc::clone(&disk), database.clone(), core.clone()));
-        tasks.spawn(watch_pressure(database.clone(), core.clone()));
+        tasks.spawn(core.pacer().clone().run());
+        tasks.spawn(watch_disk(Arc::clone(&disk), database.clone(), core.clone(), synced.clone()));
+        tasks.spawn(watch_pressure(database.clone(), core.clone(), synced));
         let repairer = Evictor {
             view: local.view().clone(),
             groups: groups.clone(),

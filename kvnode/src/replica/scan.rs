@@ -1,34 +1,32 @@
-//! Scans the replicas that this node leads, at one read point of the store and under their leases.
+//! Scans the replicas that this node leads, at one read point of the store and under their leases. Sleeping
+//! partitions have none, and are confirmed together.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::future::join_all;
-use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX};
-use kvcore::Generation;
-use kvcore::partition::{ClockOffset, Record, RecordHead};
+use futures_util::stream::{self, StreamExt};
+use kvcore::Event;
 use kvcore::read_gate::ReadTicket;
 use placement::PartitionId;
-use storage::{PageRequest, ReadPoint, StorageError};
 use tokio::sync::Semaphore;
-use tokio::time::timeout_at;
+use tokio::time::{timeout, timeout_at};
 
-use super::merge::{Merge, Next};
+use super::cursors::{Cursors, Found, Part, Reading, Unreadable};
 use super::store::LocalStore;
+use crate::core_handle::ReplyTo;
 use crate::core_handle::groups::LocalReplica;
 use crate::rpc::listing::{KeyRange, Listed};
 use crate::rpc::messages::PeerRefusal;
 use crate::runtime::clock;
 use crate::runtime::threads::Threads;
 
-/// Longer records are read once it is clear that the page has them: there may be thousands of partitions.
-const SHORT_RECORD_BYTES: usize = 4 << 10;
-/// Records that are read of a partition at the least, since looking for the first one costs the most.
-const RECORDS_MIN: usize = 2;
 /// A listing whose partitions change under it is begun again this often.
 const ATTEMPTS_MAX: usize = 8;
+
+/// Partitions without a lease whose leadership is confirmed at a time.
+const CONFIRMED_AT_ONCE: usize = 256;
 
 /// Listings that are made at a time; the others wait. Each holds a page in memory, and keeps a disk busy.
 const LISTINGS_MAX: usize = 8;
@@ -40,6 +38,7 @@ const NICENESS: i32 = 10;
 pub(crate) struct Listings {
     turns: Arc<Semaphore>,
     threads: Threads,
+    cursors: Cursors,
 }
 
 impl Listings {
@@ -49,45 +48,43 @@ impl Listings {
     /// When the system starts no thread.
     pub fn new() -> std::io::Result<Self> {
         let threads = Threads::spawn("list", LISTINGS_MAX, NICENESS)?;
-        Ok(Self { turns: Arc::new(Semaphore::new(LISTINGS_MAX)), threads })
+        Ok(Self {
+            turns: Arc::new(Semaphore::new(LISTINGS_MAX)),
+            threads,
+            cursors: Cursors::default(),
+        })
+    }
+
+    /// Frees what was read ahead for listings that have not continued.
+    pub fn tidy(&self) {
+        self.cursors.tidy();
     }
 }
 
 /// A partition that is led here.
-struct Led {
+struct Led<'a> {
     partition: PartitionId,
-    replica: LocalReplica,
+    replica: &'a LocalReplica,
     /// The lease under which it is read; none if the core has confirmed the read.
     ticket: Option<ReadTicket>,
     /// What time its leader's clock showed when the request came. What has expired by then is not shown.
     clock_ms: u64,
 }
 
-/// The same as it is when it is read.
-struct Part {
-    partition: PartitionId,
-    generation: Generation,
-    clock_ms: u64,
-    /// What time it is by its log.
-    logged_ms: u64,
-    offset: ClockOffset,
-}
-
-/// What was found at one point of the store.
-enum Found {
-    Listed(Listed),
-    /// In these partitions something has expired that their logs do not know to be so yet.
-    Overdue(BTreeSet<PartitionId>),
-    TooLate,
-}
-
-impl Led {
+impl Led<'_> {
     fn part(&self) -> Part {
         let gate = &self.replica.gate;
         // The time before the data: what is read later may have been extended since.
         let logged_ms = gate.applied_clock_ms();
         let (partition, generation, clock_ms) = (self.partition, gate.generation(), self.clock_ms);
-        Part { partition, generation, clock_ms, logged_ms, offset: gate.offset() }
+        Part {
+            partition,
+            generation,
+            applied: gate.applied(),
+            clock_ms,
+            logged_ms,
+            offset: gate.offset(),
+        }
     }
 }
 
@@ -104,26 +101,62 @@ impl LocalStore {
         };
         let mut elsewhere = Vec::new();
         let mut led = Vec::with_capacity(partitions.len());
-        let looked_at = partitions.iter().map(|partition| self.led(*partition, deadline));
-        for (partition, found) in partitions.iter().zip(join_all(looked_at).await) {
-            match found {
-                Ok(found) => led.push(found),
-                Err(PeerRefusal::NotLeader { leader, .. }) => elsewhere.push((*partition, leader)),
-                Err(_) => elsewhere.push((*partition, None)),
+        let (groups, now) = (self.groups.load_full(), clock::now());
+        let mut has_sleeping = false;
+        for partition in partitions {
+            let group = groups.of_partition(partition);
+            let replica = group.filter(|it| it.leads_here).and_then(|it| it.replica.as_ref());
+            let Some(replica) = replica.filter(|it| it.gate.applied().get() > 0) else {
+                elsewhere.push((partition, group.and_then(|it| it.leader)));
+                continue;
+            };
+            // No lease is renewed ahead of time: that would keep all partitions awake.
+            let ticket = replica.gate.arrive(now, Duration::ZERO);
+            has_sleeping |= ticket.is_none() && replica.gate.is_asleep();
+            led.push(Led { partition, replica, ticket, clock_ms: 0 });
+        }
+        if has_sleeping {
+            let (reply, answer) = ReplyTo::task(None);
+            self.core.request(Event::ConfirmSleeping { reply });
+            self.outcome(answer, deadline).await.map_err(|_| PeerRefusal::Expired)?;
+        }
+        let is_unconfirmed = |led: &&Led<'_>| {
+            led.ticket.is_none() && led.replica.gate.complete_at().is_none_or(|at| at < now)
+        };
+        let unconfirmed: Vec<_> =
+            led.iter().filter(is_unconfirmed).map(|it| it.partition).collect();
+        // A few at a time, so that writes get their turns in between.
+        let confirmed = stream::iter(unconfirmed)
+            .map(|partition| async move { (partition, self.confirm(partition, deadline).await) })
+            .buffer_unordered(CONFIRMED_AT_ONCE);
+        for (partition, confirmed) in confirmed.collect::<Vec<_>>().await {
+            match confirmed {
+                Ok(()) => {}
+                Err(PeerRefusal::NotLeader { leader, .. }) => elsewhere.push((partition, leader)),
+                Err(_) => elsewhere.push((partition, None)),
             }
         }
+        let not_led: BTreeSet<PartitionId> = elsewhere.iter().map(|(it, _)| *it).collect();
+        led.retain(|led| !not_led.contains(&led.partition));
+        led.iter_mut().for_each(|led| led.clock_ms = led.replica.gate.clock_ms(now));
         for _ in 0..ATTEMPTS_MAX {
             let parts: Arc<[Part]> = led.iter().map(Led::part).collect();
             // The leases have to hold when the point is taken. Reading it may take longer than they last.
             let (point, now) = (self.database.read_point(), clock::now());
-            let has_lapsed = |led: &&Led| {
+            let has_lapsed = |led: &&Led<'_>| {
                 led.ticket.as_ref().is_some_and(|it| !led.replica.gate.still_held(it, now))
             };
             let mut lost: BTreeSet<_> =
                 led.iter().filter(has_lapsed).map(|led| led.partition).collect();
-            let found = {
+            let (found, is_continued) = {
                 let (parts, range) = (Arc::clone(&parts), range.clone());
-                let read = move || read(&point, &parts, &range, deadline);
+                let cursors = self.listings.cursors.clone();
+                let read = move || {
+                    read(
+                        &cursors,
+                        &Reading { point: &point, parts: &parts, range: &range, deadline },
+                    )
+                };
                 let found = self.listings.threads.run(read).await;
                 found.map_err(|stopping| PeerRefusal::Storage { reason: stopping.to_string() })?
             };
@@ -134,8 +167,13 @@ impl LocalStore {
                 self.failed(*partition, error);
                 *partition
             });
-            let is_replaced = |(led, part): &(&Led, &Part)| {
-                !self.is_current(led.partition, &led.replica, part.generation)
+            let current = self.groups.load_full();
+            let is_replaced = |(led, part): &(&Led<'_>, &Part)| {
+                let gate = &led.replica.gate;
+                let now = current.of_partition(led.partition).and_then(|it| it.replica.as_ref());
+                !now.is_some_and(|now| Arc::ptr_eq(&now.gate, gate))
+                    || gate.applied().get() == 0
+                    || gate.generation() != part.generation
             };
             lost.extend(
                 led.iter().zip(parts.iter()).filter(is_replaced).map(|(led, _)| led.partition),
@@ -147,7 +185,17 @@ impl LocalStore {
                 continue;
             }
             match found {
-                Ok(Found::Listed(listed)) => return Ok(Listed { elsewhere, ..listed }),
+                Ok(Found::Listed(listed)) => {
+                    if is_continued {
+                        let bytes = listed.records.iter().map(|(key, it)| key.len() + it.len());
+                        let paced = self.core.pacer().pace(bytes.sum::<usize>() as u64);
+                        // A page that is ready is not given up.
+                        let _ =
+                            timeout(deadline.saturating_duration_since(Instant::now()) / 2, paced)
+                                .await;
+                    }
+                    return Ok(Listed { elsewhere, ..listed });
+                }
                 Ok(Found::Overdue(overdue)) => {
                     // Once that is in their logs, no later leader shows the values again.
                     let ticks = overdue.iter().map(|partition| self.tick(*partition, deadline));
@@ -160,104 +208,15 @@ impl LocalStore {
         }
         Err(PeerRefusal::Overloaded)
     }
-
-    /// A partition that may be read here, under its lease or because the core has confirmed it.
-    async fn led(&self, partition: PartitionId, deadline: Instant) -> Result<Led, PeerRefusal> {
-        let no_replica = || PeerRefusal::NoReplica { epoch: self.view.epoch() };
-        let replica = self.replica(partition).ok_or_else(no_replica)?;
-        let now = clock::now();
-        let ticket = self.arrive(&replica.gate, partition);
-        if ticket.is_none() {
-            self.confirm(partition, deadline).await?;
-        }
-        let clock_ms = replica.gate.clock_ms(now);
-        Ok(Led { partition, replica, ticket, clock_ms })
-    }
 }
 
-/// Merges what partitions have of a range at one point of the store.
-fn read(
-    point: &ReadPoint,
-    parts: &[Part],
-    range: &KeyRange,
-    deadline: Instant,
-) -> Result<Found, (PartitionId, StorageError)> {
-    // Another node asks for no more than this.
-    let keys_max = range.keys_max.min(PAGE_KEYS_MAX) as usize;
-    let bytes_max = range.bytes_max.min(PAGE_BYTES_MAX) as usize;
-    let records_max = match parts.len() {
-        0 | 1 => keys_max,
-        parts => (2 * keys_max / parts).max(RECORDS_MIN),
-    };
-    let record_bytes_max = match (range.keys_only, parts.len()) {
-        (true, _) => 0,
-        (false, 1) => usize::MAX,
-        (false, _) => SHORT_RECORD_BYTES,
-    };
-    let mut overdue = BTreeSet::new();
-    let mut merge = Merge::default();
-    let mut fill = |merge: &mut Merge<usize, _>,
-                    place: usize,
-                    after: Option<Bytes>|
-     -> Result<(), (PartitionId, StorageError)> {
-        let part: &Part = &parts[place];
-        let request = PageRequest {
-            prefix: &range.prefix,
-            after: after.as_deref(),
-            records_max,
-            bytes_max,
-            record_bytes_max,
-            clock_ms: part.logged_ms,
-            deadline,
-        };
-        let page = point.page(part.partition, part.generation, request);
-        let page = page.map_err(|error| (part.partition, error))?;
-        let mut items = Vec::with_capacity(page.records.len());
-        for it in page.records {
-            if !it.head.is_live(part.clock_ms) {
-                // The listing starts over once the log has the time, so the rest is not read.
-                overdue.insert(part.partition);
-                return Ok(());
-            }
-            items.push((it.key, (place, it.head, it.record)));
-        }
-        merge.add(items, page.more.then_some((place, page.last.or(after))));
-        Ok(())
-    };
-    for place in 0..parts.len() {
-        if Instant::now() >= deadline {
-            return Ok(Found::TooLate);
-        }
-        fill(&mut merge, place, range.after.clone())?;
+/// Reads a page, and keeps its cursor if the listing may continue. Returns whether it continues an earlier page too.
+fn read(cursors: &Cursors, reading: &Reading<'_>) -> (Result<Found, Unreadable>, bool) {
+    let mut cursor = cursors.take(reading.parts, reading.range);
+    let is_continued = cursor.is_continued();
+    let found = cursor.read(reading);
+    if matches!(found, Ok(Found::Listed(Listed { more: true, .. }))) {
+        cursors.keep(cursor);
     }
-    let mut listed = Listed::default();
-    let mut bytes = 0;
-    while listed.records.len() < keys_max && bytes < bytes_max {
-        match merge.next() {
-            Next::Item(key, (place, head, record)) => {
-                let part = &parts[place];
-                let record = match record {
-                    _ if range.keys_only => Some(without_value(head)),
-                    Some(record) => Some(record),
-                    None => point
-                        .get(part.partition, part.generation, &key)
-                        .map_err(|error| (part.partition, error))?,
-                };
-                let record = record.expect("it is there at this point of the store");
-                bytes += key.len() + record.len();
-                listed.records.push((key, part.offset.show_encoded(record)));
-            }
-            Next::Missing(place, after) => fill(&mut merge, place, after)?,
-            Next::End => break,
-        }
-        if Instant::now() >= deadline {
-            return Ok(Found::TooLate);
-        }
-    }
-    listed.more = merge.has_more();
-    Ok(if overdue.is_empty() { Found::Listed(listed) } else { Found::Overdue(overdue) })
-}
-
-fn without_value(RecordHead { version, expires_at_ms }: RecordHead) -> Bytes {
-    Record { version, expires_at_ms, content_type: None, value: Bytes::new() }.encode()
+    (found, is_continued)
 }

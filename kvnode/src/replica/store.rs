@@ -15,19 +15,18 @@ use kvcore::partition::WriteOutcome;
 use kvcore::partition::{Command, RecordHead};
 use kvcore::read_gate::{ReadGate, ReadTicket};
 use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Reply};
-use metrics::{Counter, counter};
 use placement::{NodeId, PartitionId};
 use storage::{CacheAnswer, Database, StorageError, chain};
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout_at;
 
+use super::counters::ServedCounters;
 use super::scan::Listings;
 use super::sizes::check_key;
 use super::staleness::AsOf;
 use crate::core_handle::groups::{GroupTable, LocalReplica};
 use crate::core_handle::{Answered, CoreHandle, ReplyTo, Reservation, refusal_of};
 use crate::observability::hot_keys::HotKeys;
-use crate::observability::log_once::LogOnce;
 use crate::rate_limits::{Limiter, RatesByPrefix};
 use crate::rpc::messages::PeerRefusal;
 use crate::rpc::timings::WriteTimings;
@@ -73,34 +72,6 @@ pub(crate) struct DiskReads(Arc<Semaphore>);
 impl Default for DiskReads {
     fn default() -> Self {
         Self(Arc::new(Semaphore::new(DISK_READS_MAX)))
-    }
-}
-
-/// What was served here, and how.
-#[derive(Clone, Debug)]
-pub(crate) struct ServedCounters {
-    lease: Counter,
-    round: Counter,
-    stale: Counter,
-    pub(crate) follower: Counter,
-    disk: Counter,
-    pub(crate) writes: Counter,
-    /// Those that the store could not serve.
-    failures: LogOnce<PartitionId>,
-}
-
-impl Default for ServedCounters {
-    fn default() -> Self {
-        let served = |path: &'static str| counter!("ringkv_reads_total", "path" => path);
-        Self {
-            lease: served("lease"),
-            round: served("round"),
-            stale: served("stale"),
-            follower: served("follower"),
-            disk: counter!("ringkv_reads_from_disk_total"),
-            writes: counter!("ringkv_writes_total"),
-            failures: LogOnce::default(),
-        }
     }
 }
 
@@ -317,6 +288,7 @@ impl LocalStore {
         record: Option<Bytes>,
     ) -> Option<Bytes> {
         replica.note_read();
+        self.core.pacer().note_request();
         self.hot_keys.note_read(key, record.as_ref().map_or(0, Bytes::len));
         record.map(|record| replica.gate.offset().show_encoded(record))
     }
@@ -563,9 +535,12 @@ impl LocalStore {
         self.counters.disk.increment(1);
         let (database, key) = (self.database.clone(), key.clone());
         let permit = Arc::clone(&self.disk_reads.0).acquire_owned().await;
+        let (pacer, began) = (self.core.pacer().clone(), Instant::now());
         let read = move || {
             let _permit = permit;
-            database.get(partition, generation, &key)
+            database
+                .get(partition, generation, &key)
+                .inspect(|_| pacer.note_disk_read(began.elapsed()))
         };
         match tokio::task::spawn_blocking(read).await {
             Ok(read) => read.map_err(|error| self.failed(partition, &error)),

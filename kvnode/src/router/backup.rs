@@ -1,7 +1,7 @@
 //! Whole partitions: read from any replica as they are at one moment, and filled from a backup.
 //!
 //! A reader holds a snapshot of the store, so that writes go on. It has a thread of low priority, and goes no faster than
-//! it was told to.
+//! it was told to, nor than the pacer allows.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -247,6 +247,7 @@ impl Reader {
         let (point, generation) = (&self.point, self.generation);
         let alive_at_ms = alive_at_ms.max(self.clock_ms);
         let (started, mut read, mut sent_at) = (Instant::now(), 0, Instant::now());
+        let mut paced = 0;
         let (mut piece, mut digest) = (BytesMut::new(), ContentDigest::default());
         let is_complete = point.records(partition, generation, |key, record: Record| {
             // Some only want to know which moment it is.
@@ -262,6 +263,10 @@ impl Reader {
             }
             if is_digest {
                 piece.clear();
+            }
+            if read - paced >= PIECE_BYTES {
+                let bytes = read - std::mem::replace(&mut paced, read);
+                self.store.core.pacer().pace_thread(bytes as u64, || !self.pieces.is_closed());
             }
             let due = Duration::from_secs_f64(read as f64 / bytes_per_second as f64);
             let early = due.saturating_sub(started.elapsed());

@@ -12,6 +12,7 @@ mod counts;
 mod events;
 mod follower_reads;
 mod hints;
+mod merge;
 mod read_only;
 mod request;
 mod route;

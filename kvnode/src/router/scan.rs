@@ -15,8 +15,8 @@ use placement::{NodeId, PartitionId, key_tag};
 use tokio::time::{sleep, timeout_at};
 
 use super::Router;
+use super::merge::{Merge, Next};
 use super::route::{ATTEMPT, PAUSE_FIRST, PAUSE_LONGEST, no_leader};
-use crate::replica::merge::{Merge, Next};
 use crate::rpc::error::RequestError;
 use crate::rpc::listing::{KeyRange, Listed};
 use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
@@ -181,7 +181,16 @@ impl Router {
             let view = self.view().ok_or(RequestError::NotInitialised)?;
             let mut by_node: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
             let mut in_vain = false;
+            let groups = self.store.groups.load_full();
             for partition in partitions.drain(..) {
+                // Thousands of partitions have a few leaders, and one that was chosen before is good again.
+                let leader = groups.of_partition(partition).and_then(|group| group.leader);
+                if let Some(chosen) =
+                    leader.filter(|_| asked.is_empty()).and_then(|it| by_node.get_mut(&it))
+                {
+                    chosen.push(partition);
+                    continue;
+                }
                 let choose = |asked: &[NodeId]| {
                     self.choose(&view, GroupId::of_partition(partition), None, asked)
                 };
@@ -198,6 +207,8 @@ impl Router {
                 pause = (pause * 2).min(PAUSE_LONGEST);
             }
             let share = share_of(range, by_node.len());
+            // In order, so that a node recognises the partitions of the page before.
+            by_node.values_mut().for_each(|partitions| partitions.sort_unstable());
             let give_up = deadline.min(Instant::now() + patience);
             patience = (patience * 2).min(PATIENCE_LONGEST);
             let calls = by_node.into_iter().map(async |(node, partitions)| {
@@ -211,7 +222,8 @@ impl Router {
                     asked.entry(partition).or_default().push(node);
                     partitions.push(partition);
                 }
-                served.retain(|partition| !partitions.contains(partition));
+                let unserved: BTreeSet<&PartitionId> = partitions.iter().collect();
+                served.retain(|partition| !unserved.contains(partition));
                 if !served.is_empty() {
                     answers.push((served, listed));
                 }

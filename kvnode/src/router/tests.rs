@@ -19,7 +19,7 @@ use crate::core_handle::{CoreHandle, Input, ReplyTo};
 use crate::observability::hot_keys::HotKeys;
 use crate::rate_limits::Limiter;
 use crate::replica::scan::Listings;
-use crate::replica::store::{LocalStore, ServedCounters};
+use crate::replica::store::LocalStore;
 use crate::rpc::error::{Outcome, RequestError};
 use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
 use crate::transport::tests::support::{CLUSTER, member, registration, socket, state};
@@ -167,7 +167,7 @@ async fn setup(scripts: [Script; 3]) -> Setup {
         database,
         value_bytes_max: 1000,
         renew_within: Duration::from_millis(100),
-        counters: ServedCounters::default(),
+        counters: Default::default(),
         hot_keys: HotKeys::default(),
         disk_reads: Default::default(),
         listings: Listings::new().unwrap(),

@@ -58,7 +58,7 @@ pub enum PeerRequest {
         /// Revision of the sender's view.
         newer_than: Revision,
     },
-    /// A piece of a snapshot file that the receiver holds.
+    /// A chunk of a snapshot that the receiver holds.
     SnapshotChunk {
         /// The snapshot's group.
         group: GroupId,
@@ -163,7 +163,7 @@ pub enum PeerAnswer {
         /// Whether it leads group 0 or hears from the node that does, so that what it has is new.
         confirmed: bool,
     },
-    /// A piece of a snapshot file.
+    /// A chunk of a snapshot.
     Chunk(Bytes),
     /// The request was not served.
     Refused(PeerRefusal),

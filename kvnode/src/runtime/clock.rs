@@ -1,6 +1,7 @@
 //! The clocks of a node: the only place of this crate that reads time for the core.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::LazyLock;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use kvcore::Time;
 use rustix::time::{ClockId, clock_gettime};
@@ -27,6 +28,14 @@ pub fn now() -> Time {
 pub fn wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Waits for the next full second. Tasks that run every second use it, so that they wake an idle node once together.
+pub async fn next_second() {
+    const SECOND: Duration = Duration::from_secs(1);
+    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let next = *FIRST + Duration::from_secs((FIRST.elapsed() + SECOND).as_secs());
+    tokio::time::sleep_until(next.into()).await;
 }
 
 /// Reads a decimal number without sign.

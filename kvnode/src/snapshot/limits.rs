@@ -1,7 +1,6 @@
 //! The limits on snapshot transfers, which are set from the view.
 
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
 
 use kvcore::Event;
 use kvcore::cluster::CopyLimits;
@@ -53,30 +52,7 @@ impl CopyControl {
 #[must_use]
 pub(crate) fn of_voters() -> watch::Receiver<CopyLimits> {
     // They do not change: nobody keeps the sender.
-    watch::Sender::new(CopyLimits::default()).subscribe()
-}
-
-/// How long a copy gives way to clients at the most: where processors are never free, nodes join all the same.
-pub(super) const GIVE_WAY_MAX: Duration = Duration::from_secs(1);
-/// How often a copy that gives way looks again.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// On processors with time to spare, a timer is not as late as that.
-const LATE: Duration = Duration::from_millis(4);
-
-/// Waits until the threads that serve clients get a processor as soon as they want one. What a copy takes of them,
-/// however small it is, clients would wait for.
-pub(super) async fn give_way() {
-    let began = Instant::now();
-    let mut looked = began;
-    loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        let now = Instant::now();
-        let is_late = now.duration_since(looked) >= LOOK_EVERY + LATE;
-        if !is_late || now.duration_since(began) >= GIVE_WAY_MAX {
-            return;
-        }
-        looked = now;
-    }
+    watch::Sender::new(CopyLimits::PACED).subscribe()
 }
 
 /// Room for as many copies at a time as the limits allow.

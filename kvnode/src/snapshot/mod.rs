@@ -1,7 +1,8 @@
 //! Snapshot transfers between nodes: receiving, serving and their resource limits.
 //!
 //! The receiver pulls: it requests a few chunks ahead and holds only those in memory. The rate in each direction and
-//! the number of concurrent transfers are limited, and both limits can change during a transfer. Disk work runs on
+//! the number of concurrent transfers are limited, and both limits can change during a transfer. Below them,
+//! the pacer of each side decides. Disk work runs on
 //! dedicated low-priority threads. A transfer that waits for its budget reports that, so it does not count as stalled.
 
 mod limits;
@@ -18,8 +19,8 @@ pub(crate) use serve::{ChunkFault, SnapshotSource};
 
 use crate::runtime::threads::Threads;
 
-/// Threads for chunks: one copy in and one out at full speed.
-const THREADS: usize = 2;
+/// Threads for chunks: enough to keep a disk busy while some wait for a sync or an ingestion.
+const THREADS: usize = 8;
 /// How much less of the processor they get than those that serve clients (`nice`): as little as there is, a few MiB/s of
 /// a busy core.
 const NICENESS: i32 = 19;

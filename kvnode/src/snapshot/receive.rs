@@ -23,7 +23,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use super::limits::{Slots, give_way, of_voters};
+use super::limits::{Slots, of_voters};
 use super::throttle::{Direction, Throttle};
 use crate::core_handle::CoreHandle;
 use crate::observability::log_once::LogOnce;
@@ -118,7 +118,7 @@ enum CopyError {
     Install(#[from] InstallError),
     #[error(transparent)]
     Stopping(#[from] Stopping),
-    #[error("the membership service has no snapshot files")]
+    #[error("the membership service has no snapshot chunks")]
     NotAPartition,
 }
 
@@ -224,12 +224,13 @@ impl Copier {
         let restores = self.parts.views.restores(self.parts.node, group);
         let budget = if restores { &self.voters } else { &self.moves };
         let _slot = budget.slots.take().await;
-        if !restores {
-            give_way().await;
-        }
         let _running = Running::new();
-        let (chunks, bytes) = (manifest.chunks, manifest.bytes);
-        let chunk_bytes = bytes.div_ceil(u64::from(chunks.max(1)));
+        let bytes = manifest.bytes;
+        let full_chunk = self.parts.database.settings().snapshot_chunk_bytes as u64;
+        let (chunks, chunk_bytes) = match manifest.is_streamed {
+            true => (u32::MAX, full_chunk.min(bytes / WINDOW as u64)),
+            false => (manifest.chunks, bytes.div_ceil(u64::from(manifest.chunks.max(1)))),
+        };
         let throttle = Arc::clone(&budget.throttle);
         let copy = Copy { group, source: manifest.source, id: manifest.id, chunk_bytes, throttle };
         let (database, disk) = (self.parts.database.clone(), Arc::clone(&self.parts.disk));
@@ -243,18 +244,22 @@ impl Copier {
         let mut installer = self.parts.threads.run(begin).await??;
         let first = installer.resume_point();
         let (partition, from) = (group.label(), self.parts.peers.name_of(copy.source));
-        tracing::debug!(%partition, %from, bytes, chunks, first, "copying");
+        tracing::debug!(%partition, %from, bytes, first, "copying");
         self.tell_taken(&copy, generation, &installer);
         let mut fetched = futures_util::stream::iter(first..chunks)
             .map(|number| self.fetch(&copy, number))
             .buffered(WINDOW);
-        let mut number = first;
-        while let Some(chunk) = fetched.next().await {
-            installer = self.add(&copy, installer, number, chunk?).await?;
+        while !installer.is_complete()
+            && let Some(chunk) = fetched.next().await
+        {
+            let (number, chunk) = (installer.resume_point(), chunk?);
+            let received = chunk.len() as u64;
+            installer = self.add(&copy, installer, number, chunk).await?;
             self.tell_taken(&copy, generation, &installer);
-            number += 1;
+            self.parts.core.pacer().pace(received).await;
         }
         drop(fetched);
+        let bytes = installer.bytes();
         self.parts.threads.run(move || installer.finish()).await??;
         tracing::debug!(%partition, %from, bytes, "copied");
         Ok(())
@@ -328,7 +333,7 @@ impl Copier {
             throttle.acquire(chunk_bytes).await;
             let request = PeerRequest::SnapshotChunk { group, id, number };
             let asked = Instant::now();
-            let call = self.parts.peers.call(source, request, asked + CHUNK_TIMEOUT);
+            let call = self.parts.peers.call_in_bulk(source, request, asked + CHUNK_TIMEOUT);
             let is_down =
                 |view: &View| view.node(source).is_none_or(|it| it.health == Health::Down);
             let answer = tokio::select! {

@@ -10,8 +10,8 @@ use kvcore::cluster::CopyLimits;
 use kvcore::{Event, GroupId, SnapshotId};
 use metrics::{counter, gauge};
 use placement::NodeId;
-use storage::Database;
-use storage::snapshot::ChunkError;
+use storage::chain;
+use storage::snapshot::{ChunkError, Snapshots};
 use tokio::sync::{Semaphore, watch};
 
 use super::limits::of_voters;
@@ -60,7 +60,7 @@ type Takers = HashMap<(NodeId, GroupId), Instant>;
 /// Gives chunks of this node's snapshots to others. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotSource {
-    database: Database,
+    snapshots: Snapshots,
     core: CoreHandle,
     threads: Threads,
     views: ViewHandle,
@@ -82,7 +82,7 @@ struct Budget {
 
 impl SnapshotSource {
     pub fn new(
-        database: Database,
+        snapshots: Snapshots,
         core: CoreHandle,
         threads: Threads,
         views: ViewHandle,
@@ -90,7 +90,7 @@ impl SnapshotSource {
         fault: ChunkFault,
     ) -> Self {
         Self {
-            database,
+            snapshots,
             core,
             threads,
             views,
@@ -124,33 +124,33 @@ impl SnapshotSource {
             answerer.refuse(PeerRefusal::CopyBudget);
             return;
         };
-        let database = self.database.clone();
-        let read = self.threads.run(move || database.snapshots().chunk_at(id, number)).await;
+        let snapshots = self.snapshots.clone();
+        let read = self.threads.run(move || snapshots.chunk(id, number)).await;
+        if !matches!(&read, Ok(Ok(chunk)) if !chunk.last) {
+            budget.with_takers(|takers| takers.remove(&(to, group)));
+            self.tidy();
+        }
         match read {
             Ok(Ok(chunk)) => {
                 let sent = chunk.bytes.len() as u64;
                 budget.throttle.charge(sent);
-                if chunk.last {
-                    budget.with_takers(|takers| takers.remove(&(to, group)));
-                    self.tidy();
-                }
                 counter!("ringkv_snapshot_sent_bytes_total").increment(sent);
                 answerer.answer(PeerAnswer::Chunk(self.fault.apply(chunk.bytes)));
                 self.core.hint(Event::SnapshotProgress { group, to, bytes: chunk.end });
+                // The permit is still held, so the next read waits.
+                self.core.pacer().pace(sent).await;
             }
-            Ok(Err(
-                error @ (ChunkError::NoSnapshot(_)
-                | ChunkError::NoChunk { .. }
-                | ChunkError::Damaged(_)),
-            )) => {
+            Ok(Err(error @ (ChunkError::NoSnapshot(_) | ChunkError::NoChunk { .. }))) => {
                 let partition = group.label();
                 tracing::debug!(%partition, %error, "a chunk of a copy is not served");
                 answerer.refuse(PeerRefusal::NoSnapshot);
             }
-            Ok(Err(error)) => {
+            Ok(Err(ChunkError::Storage(error))) => {
                 let partition = group.label();
                 tracing::warn!(%partition, chunk = number, "cannot read a snapshot to send it: {error}");
-                answerer.refuse(PeerRefusal::Storage { reason: error.to_string() });
+                answerer.refuse(PeerRefusal::NoSnapshot);
+                self.snapshots.discard(id);
+                self.core.deliver(Event::DataUnreadable { group, reason: chain(&error) }).await;
             }
             Err(_stopping) => answerer.refuse(PeerRefusal::ShuttingDown),
         }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use kvcore::cluster::CopyLimits;
 use tokio::sync::watch;
 
-use super::limits::{GIVE_WAY_MAX, Slots, give_way};
+use super::limits::Slots;
 use super::throttle::{Bucket, Direction, Throttle, Verdict};
 
 const CHUNK: u64 = 1 << 20;
@@ -130,19 +130,4 @@ async fn as_many_copies_run_at_a_time_as_the_limits_say_now() {
     assert!(!fourth.is_finished());
     drop(third);
     drop(fourth.await.unwrap());
-}
-
-#[tokio::test]
-async fn a_copy_gives_way_to_clients_but_not_for_ever() {
-    let busy = tokio::spawn(async {
-        loop {
-            // The only thread of this runtime, which has the timers as well.
-            std::thread::sleep(Duration::from_millis(40));
-            tokio::task::yield_now().await;
-        }
-    });
-    let began = Instant::now();
-    give_way().await;
-    assert!(began.elapsed() >= GIVE_WAY_MAX);
-    busy.abort();
 }

@@ -121,7 +121,12 @@ fn restart(
         return Some(format!("a new {name} is ready to replace the dead one: {}", replace(name)));
     }
     let first = down.first()?;
-    let start = format!("restart {}", all_of(down.iter().map(|node| &node.name)));
+    // A dead node and its replacement have one name.
+    let names = down
+        .iter()
+        .enumerate()
+        .filter(|(index, node)| down[..*index].iter().all(|it| it.name != node.name));
+    let start = format!("restart {}", all_of(names.map(|(_, node)| &node.name)));
     let name = &first.name;
     if down.len() > 1 && down.len() + 1 == nodes.len() {
         let here = nodes.iter().find(|node| node.info.is_some()).map(|node| &node.name)?;
@@ -173,7 +178,7 @@ fn given_up(change: &Change) -> Option<NodeId> {
 }
 
 /// What to do about a plan that has not ended.
-fn plan_step(view: &View, plan: &Plan) -> Option<String> {
+pub fn plan_step(view: &View, plan: &Plan) -> Option<String> {
     let blocked = plan.moves.iter().any(|moved| matches!(moved.stage, Stage::Blocked { .. }));
     let id = plan.id;
     match plan.phase {
@@ -182,7 +187,7 @@ fn plan_step(view: &View, plan: &Plan) -> Option<String> {
             Some(format!("plan {id} is paused: `kvctl migrate resume`"))
         }
         Phase::Moving if view.state.settings.copy_rate(&plan.changes) == 0 => Some(format!(
-            "transfers of plan {id} are paused: `kvctl migrate throttle --bytes-per-second 64MiB`"
+            "transfers of plan {id} are paused: `kvctl migrate throttle --bytes-per-second 1GiB`"
         )),
         Phase::Moving => Some(format!("plan {id} is in progress: `kvctl migrate watch`")),
         Phase::Published { .. } if is_in_grace(view, plan) => None,
@@ -204,8 +209,8 @@ fn is_in_grace(view: &View, plan: &Plan) -> bool {
 fn grace(view: &View, plan: &Plan) -> Option<String> {
     let until = grace_ends_at(view, plan).filter(|_| plan.is_serving()).map(kvapi::moment::utc)?;
     let back = match can_roll_back(view, plan) {
-        true => ", `kvctl migrate rollback` returns to the previous ring",
-        false => "",
+        true => format!(", `kvctl migrate rollback` undoes plan {}", plan.id),
+        false => String::new(),
     };
     Some(format!(
         "none; old replicas are kept until {until} (`kvctl migrate end-grace` deletes them{back})"

@@ -9,6 +9,7 @@ mod line;
 mod peers;
 mod replicas;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,12 +18,13 @@ use placement::NodeId;
 use storage::{DiskGuard, SyncWatch};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::timeout;
 
 use super::node_report::Reporter;
 use super::plans::with_names;
 use crate::core_handle::CoreHandle;
 use crate::observability::alarms::Alarms;
+use crate::runtime::clock::next_second;
 use crate::transport::Peers;
 use crate::view::{View, ViewHandle};
 use disk::Disk;
@@ -30,8 +32,6 @@ use line::Line;
 use peers::Reached;
 use replicas::Replicas;
 
-/// How often replicas and disk are looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How often it is told how far the moves of a plan are.
 const PROGRESS_EVERY: Duration = Duration::from_secs(10);
 /// Time for the last look.
@@ -87,8 +87,7 @@ impl Observer {
 
     async fn run(self, mut stopped: oneshot::Receiver<()>) {
         let mut changes = self.view.changes();
-        let mut looks = interval(LOOK_EVERY);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut look = pin!(next_second());
         let mut told = Told {
             view: self.view.load(),
             replicas: Replicas::new(self.core.summaries().await),
@@ -102,7 +101,10 @@ impl Observer {
             tokio::select! {
                 // The sender lives as long as the view that is held here.
                 _ = changes.changed() => write(self.cluster(&mut told)),
-                _ = looks.tick() => write(self.look(&mut told)),
+                () = &mut look => {
+                    write(self.look(&mut told));
+                    look.set(next_second());
+                }
                 _ = &mut stopped => break,
             }
         }

@@ -2,7 +2,7 @@
 //!
 //! The API's types are distinct from the core's types. This module converts the core's state to the API's types.
 
-mod advice;
+pub mod advice;
 pub(crate) mod changes;
 pub mod draft;
 pub mod gauges;

@@ -62,10 +62,13 @@ impl Reporter {
         &self.parts
     }
 
-    /// Notes how the replicas are and how many requests each has served so far; to be called about
-    /// once per second.
-    pub(crate) fn note(&self, summaries: Vec<GroupSummary>) {
+    /// Notes how the replicas are.
+    pub(crate) fn note_summaries(&self, summaries: Vec<GroupSummary>) {
         self.summaries.store(Arc::new(summaries));
+    }
+
+    /// Notes how many requests each replica has served so far; to be called about once per second.
+    pub(crate) fn note_requests(&self) {
         let groups = self.parts.groups.load();
         let count =
             |(group, _, replica): (GroupId, _, &crate::core_handle::groups::LocalReplica)| {

@@ -1,7 +1,7 @@
 //! Whether the cluster would accept a command. Advice names only commands that it would.
 
 use kvcore::cluster::rollback_order;
-use migration::{Plan, PlanKind};
+use migration::{Move, Plan, PlanKind, Step};
 use placement::{Change, NodeId};
 
 use crate::view::View;
@@ -11,10 +11,18 @@ pub fn can_cancel(plan: &Plan) -> bool {
     plan.is_moving() && plan.kind != PlanKind::Repair
 }
 
-/// Whether `migrate rollback` would undo a plan now. There is no way back to a ring with nodes that were removed.
+/// Whether `migrate rollback` would undo a plan now. There is no way back to a ring with nodes that were removed,
+/// and a rollback to old replicas that are down or being deleted would only block.
 pub fn can_roll_back(view: &View, plan: &Plan) -> bool {
     let is_current = view.state.current_plan().is_some_and(|current| current.id == plan.id);
-    is_current && plan.is_serving() && rollback_order(&view.state, plan.id, 0).is_ok()
+    let is_kept = |moved: &Move| {
+        let is_serving = moved.stage.step() == Some(Step::Serving);
+        moved.lose.is_none_or(|old| is_serving && !view.state.is_down(old.node))
+    };
+    is_current
+        && plan.is_serving()
+        && plan.moves.iter().all(is_kept)
+        && rollback_order(&view.state, plan.id, 0).is_ok()
 }
 
 /// Whether `remove` would evict a node. With other staged changes, that depends on the whole plan.

@@ -82,11 +82,14 @@ fn cancelled_by(view: &View, plan: &RingPlan) -> Option<PlanId> {
     cluster::is_repair(&plan.changes).then_some(moving.id)
 }
 
+/// What a small, idle node receives and verifies in a second.
+const IDLE_BYTES_PER_SECOND: u64 = 200 << 20;
+
 /// Seconds until the new ring is in use: the busiest node's bytes at the throttle, the turns that its moves
 /// take, and the publication. None if the throttle is 0 and there is something to copy.
 fn seconds(view: &View, changes: &[Change], flows: &[Flow]) -> Option<u64> {
     let settings = &view.state.settings;
-    let rate = settings.copy_rate(changes);
+    let rate = settings.copy_rate(changes).min(IDLE_BYTES_PER_SECOND);
     let mut busy: BTreeMap<(bool, &str), (u64, u32)> = BTreeMap::new();
     for flow in flows {
         for end in [(false, flow.source.as_str()), (true, flow.target.as_str())] {

@@ -164,7 +164,7 @@ impl Credentials {
             return match self.is_optional() {
                 true => Ok((Stream::Plain(stream), None)),
                 false => Err(io::Error::other(
-                    "the connection is not encrypted: start the node with --credentials",
+                    "the connection is not encrypted: start the connecting node with --credentials",
                 )),
             };
         }

@@ -39,6 +39,8 @@ const TAG_GROUP_HEARTBEATS: u8 = 13;
 const TAG_GROUP_HEARTBEAT_ANSWERS: u8 = 14;
 const TAG_OUTLINE_REQUEST: u8 = 15;
 const TAG_OUTLINE: u8 = 16;
+const TAG_SLEEP_HEARTBEAT: u8 = 17;
+const TAG_SLEEP_RESPONSE: u8 = 18;
 
 /// Why a body is none.
 #[derive(Debug, Error)]
@@ -89,6 +91,12 @@ pub fn message_size(message: &PeerMessage) -> usize {
             | PeerMessage::GroupHeartbeatAnswers { sent: _, answers: groups } => {
                 groups.len() * GROUP_HEARTBEAT_BYTES
             }
+            PeerMessage::SleepHeartbeat(beat) => {
+                size_of_val(&beat.woken[..]) + beat.asleep.len() * GROUP_HEARTBEAT_BYTES
+            }
+            PeerMessage::SleepResponse(response) => {
+                response.awake.as_deref().map_or(0, size_of_val)
+            }
             PeerMessage::Report(reports) => reports.len() * REPORT_BYTES,
             PeerMessage::Digest { .. } => DIGEST_BYTES,
             PeerMessage::SnapshotFailed { .. } => CopyFailure::REASON_BYTES_MAX,
@@ -124,7 +132,9 @@ pub fn message_items(message: &PeerMessage) -> usize {
         | PeerMessage::Destroyed { .. }
         | PeerMessage::OutlineRequest { .. }
         | PeerMessage::Outline { .. }
+        | PeerMessage::SleepResponse(_)
         | PeerMessage::Orphan { .. } => 1,
+        PeerMessage::SleepHeartbeat(beat) => 1 + beat.asleep.len(),
         PeerMessage::Report(reports) => 1 + reports.len(),
         PeerMessage::GroupHeartbeats { sent: _, heartbeats: groups }
         | PeerMessage::GroupHeartbeatAnswers { sent: _, answers: groups } => 1 + groups.len(),
@@ -149,6 +159,8 @@ pub fn append_message(body: &mut Vec<u8>, message: &PeerMessage) {
         PeerMessage::GroupHeartbeatAnswers { sent, answers } => {
             append_value(body, TAG_GROUP_HEARTBEAT_ANSWERS, &(sent, answers));
         }
+        PeerMessage::SleepHeartbeat(beat) => append_value(body, TAG_SLEEP_HEARTBEAT, beat),
+        PeerMessage::SleepResponse(response) => append_value(body, TAG_SLEEP_RESPONSE, response),
         PeerMessage::View(state) => append_value(body, TAG_VIEW, state.as_ref()),
         PeerMessage::ViewChanges { changes, checksum } => {
             append_value(body, TAG_VIEW_CHANGES, &(changes, checksum));
@@ -217,6 +229,8 @@ fn parse_message(tag: u8, group: GroupId, bytes: &[u8]) -> Result<PeerMessage, B
             let (sent, answers) = codec::decode(bytes)?;
             Ok(PeerMessage::GroupHeartbeatAnswers { sent, answers })
         }
+        TAG_SLEEP_HEARTBEAT => Ok(PeerMessage::SleepHeartbeat(codec::decode(bytes)?)),
+        TAG_SLEEP_RESPONSE => Ok(PeerMessage::SleepResponse(codec::decode(bytes)?)),
         TAG_VIEW => Ok(PeerMessage::View(Arc::new(codec::decode::<ClusterState>(bytes)?))),
         TAG_VIEW_CHANGES => {
             let (changes, checksum) = codec::decode(bytes)?;

@@ -27,7 +27,7 @@ use crate::view::View;
 
 /// How long the other end may take to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the other end may take to greet.
+/// How long the other end may take to greet, under the default election timeout.
 pub(super) const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The end of the host names that `kvnode new-cluster-id` puts in place of old addresses. They are never looked up.
@@ -265,7 +265,9 @@ pub(super) async fn greet_over<F: Future<Output = Result<TcpStream, ConnectError
         writer.flush().await?;
         reader.next().await?.ok_or(FrameError::Truncated)
     };
-    let frame = timeout(GREETING_TIMEOUT, exchange).await.map_err(|_elapsed| silent())?;
+    let frame = timeout(local.view().scaled(GREETING_TIMEOUT), exchange)
+        .await
+        .map_err(|_elapsed| silent())?;
     let frame = frame.map_err(protocol)?;
     let answer = parse_greeting(&frame, FrameKind::HelloAnswer).map_err(protocol)?;
 
@@ -298,7 +300,7 @@ async fn open<F: Future<Output = Result<TcpStream, ConnectError>>>(
 ) -> Result<(Stream, Option<NodeName>), ConnectError> {
     let stream = connect().await?;
     let Some(credentials) = local.credentials() else { return Ok((Stream::Plain(stream), None)) };
-    match timeout(GREETING_TIMEOUT, credentials.connect_node(stream)).await {
+    match timeout(local.view().scaled(GREETING_TIMEOUT), credentials.connect_node(stream)).await {
         Ok(Ok(opened)) => Ok(opened),
         // It may have no credentials yet.
         Ok(Err(_)) | Err(_) if credentials.is_optional() => {

@@ -1,5 +1,6 @@
-//! What the two connections to a peer have in common: dialling, directly or through a relay, and pausing.
+//! What the connections to a peer have in common: dialling, directly or through a relay, and pausing.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::counter;
@@ -16,7 +17,7 @@ use super::troubles::Troubles;
 use crate::identity::local::LocalNode;
 use crate::observability::log_once::LogOnce;
 
-/// The head start of a direct connection over a relayed one.
+/// The head start of a direct connection over a relayed one. Like the next, it grows with the election timeout.
 const RELAY_AFTER: Duration = Duration::from_millis(250);
 /// How often a direct connection is tried while a relayed one is used.
 const DIRECT_EVERY: Duration = Duration::from_secs(2);
@@ -30,7 +31,7 @@ pub(super) struct Link {
     back_off: BackOff,
     /// Changes when the peer connects to this node.
     greetings: watch::Receiver<()>,
-    /// The relay of the newest connection of either link; none if that is direct.
+    /// The relay of the newest connection of any link; none if that is direct.
     relay: watch::Sender<Option<NodeId>>,
     /// At most one attempt through a relay. It runs beside the direct attempts, and never delays them.
     detour: JoinSet<Result<Greeted, ConnectError>>,
@@ -41,8 +42,8 @@ pub(super) struct Link {
 }
 
 impl Link {
-    /// The links for messages and for requests.
-    pub fn pair(local: &LocalNode, node: NodeId, troubles: &Troubles) -> [Self; 2] {
+    /// The links for messages, for requests, and for requests with large responses.
+    pub fn all(local: &LocalNode, node: NodeId, troubles: &Troubles) -> [Self; 3] {
         let relay = watch::Sender::new(None);
         std::array::from_fn(|_| Self {
             local: local.clone(),
@@ -103,15 +104,20 @@ impl Link {
                 Ok(connection)
             }
             Err(error) => {
+                if matches!(error, ConnectError::Refused { .. }) {
+                    // The peer would say the same through a relay.
+                    self.detour = JoinSet::new();
+                }
                 counter!("ringkv_peer_connects_total", "result" => error.label()).increment(1);
                 self.troubles.note_failure(node, error.to_string());
-                Err(self.back_off.next())
+                // A peer that connects to this node ends the pause, so a long one does not delay its return.
+                Err(self.local.view().scaled(self.back_off.next()))
             }
         }
     }
 
     /// Waits until a connection should be left. A relayed one gives way to a direct one, which is returned. A direct one
-    /// is left when the other link has found the way cut: an idle connection would lose a request before it noticed.
+    /// is left when another link has found the way cut: an idle connection would lose a request before it noticed.
     pub async fn outdated(&self, relay: Option<NodeId>, channel: Channel) -> Option<Greeted> {
         let Some(relay) = relay else {
             // The sender is here.
@@ -124,7 +130,7 @@ impl Link {
                 return Some(direct);
             }
             self.troubles.note_relay(self.node, relay);
-            sleep(DIRECT_EVERY).await;
+            sleep(self.local.view().scaled(DIRECT_EVERY)).await;
         }
     }
 
@@ -136,8 +142,10 @@ impl Link {
         let reaches = |node| self.troubles.is_direct(node);
         let last = *self.relay.borrow();
         let Some(relays) = relay::choose(&local, target, reaches, last) else { return };
+        let detours = Arc::clone(&self.troubles.detours);
         self.detour.spawn(async move {
-            sleep(RELAY_AFTER).await;
+            let _permit = detours.acquire().await;
+            sleep(local.view().scaled(RELAY_AFTER)).await;
             relay::dial_through(&local, &relays, target, channel).await
         });
     }

@@ -259,7 +259,8 @@ impl Connection {
         let (stream, certified) = self.enter(stream).await?;
         let (read_half, mut writer) = split(stream);
         let mut reader = FrameReader::new(read_half);
-        let Ok(first) = timeout(GREETING_TIMEOUT, reader.next()).await else {
+        let Ok(first) = timeout(self.local.view().scaled(GREETING_TIMEOUT), reader.next()).await
+        else {
             return Err(Closed::NoGreeting);
         };
         // Somebody looked whether the port is open.
@@ -322,7 +323,9 @@ impl Connection {
         let Some(credentials) = self.local.credentials() else {
             return Ok((Stream::Plain(stream), None));
         };
-        match timeout(GREETING_TIMEOUT, credentials.accept_node(stream)).await {
+        match timeout(self.local.view().scaled(GREETING_TIMEOUT), credentials.accept_node(stream))
+            .await
+        {
             Ok(Ok(entered)) => Ok(entered),
             Ok(Err(error)) => Err(Closed::Untrusted(error.to_string())),
             Err(_elapsed) => Err(Closed::NoGreeting),

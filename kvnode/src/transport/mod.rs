@@ -1,5 +1,5 @@
 //! How nodes speak to each other: frames over TCP, one connection for messages and one for requests
-//! from each node to each other one.
+//! from each node to each other one. Snapshot chunks use a third.
 //!
 //! Invariants
 //! * Nothing passes before both ends have said who they are and found that they belong together. Where nodes have

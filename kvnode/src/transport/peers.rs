@@ -12,6 +12,7 @@ use placement::NodeId;
 use thiserror::Error;
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Handle;
+use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::timeout_at;
 
@@ -41,12 +42,14 @@ struct Shared {
     troubles: Troubles,
 }
 
-/// One peer: a connection for messages, another for requests.
+/// One peer: a connection for messages, another for requests, and a third for snapshot chunks once there are any.
 #[derive(Debug)]
 struct Peer {
     outbox: Outbox,
     calls: Calls,
-    tasks: [AbortHandle; 2],
+    bulk: Calls,
+    bulk_wanted: Arc<Notify>,
+    tasks: [AbortHandle; 3],
 }
 
 impl Drop for Peer {
@@ -123,6 +126,21 @@ impl Peers {
     ) -> Result<PeerAnswer, CallError> {
         let peer = self.peer(to).ok_or(CallError::NotSent(NotSent::UnknownNode))?;
         peer.calls.call(request, deadline).await
+    }
+
+    /// As [`Peers::call`], on a connection of its own, so that no client's request waits behind a large response.
+    ///
+    /// # Errors
+    /// [`CallError`] tells whether the request may have been executed.
+    pub async fn call_in_bulk(
+        &self,
+        to: NodeId,
+        request: PeerRequest,
+        deadline: Instant,
+    ) -> Result<PeerAnswer, CallError> {
+        let peer = self.peer(to).ok_or(CallError::NotSent(NotSent::UnknownNode))?;
+        peer.bulk_wanted.notify_one();
+        peer.bulk.call(request, deadline).await
     }
 
     /// Sends a request to whoever listens at an address, on a connection of its own.
@@ -228,14 +246,22 @@ impl Peers {
             return Some(Arc::clone(peer));
         }
         peers.retain(|known, _| view.node(*known).is_some());
-        let [for_messages, for_requests] = Link::pair(&shared.local, node, &shared.troubles);
+        let [for_messages, for_requests, for_bulk] =
+            Link::all(&shared.local, node, &shared.troubles);
         let (outbox, outbox_task) = outbox();
-        let (calls, calls_task) = calls();
+        let ((calls, calls_task), (bulk, bulk_task)) = (calls(), calls());
+        let bulk_wanted = Arc::new(Notify::new());
+        let wanted = Arc::clone(&bulk_wanted);
+        let run_bulk = async move {
+            wanted.notified().await;
+            bulk_task.run(for_bulk).await;
+        };
         let tasks = [
             shared.runtime.spawn(outbox_task.run(for_messages)).abort_handle(),
             shared.runtime.spawn(calls_task.run(for_requests)).abort_handle(),
+            shared.runtime.spawn(run_bulk).abort_handle(),
         ];
-        let peer = Arc::new(Peer { outbox, calls, tasks });
+        let peer = Arc::new(Peer { outbox, calls, bulk, bulk_wanted, tasks });
         peers.insert(node, Arc::clone(&peer));
         shared.peers.store(Arc::new(peers));
         Some(peer)

@@ -10,7 +10,7 @@ use tokio::task::{AbortHandle, Id};
 
 /// Connections that have not greeted. A node greets within milliseconds.
 const STRANGERS_MAX: usize = 256;
-/// Connections of one node: two, and those that they take the place of.
+/// Connections of one node: three, and those that they take the place of.
 const PER_NODE_MAX: usize = 8;
 /// Connections that have greeted, of all nodes together.
 const GREETED_MAX: usize = 2048;

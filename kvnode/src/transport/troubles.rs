@@ -5,11 +5,23 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use placement::NodeId;
+use tokio::sync::Semaphore;
+
+/// Attempts through relays at a time. Each takes several handshakes, and a lost zone may have dozens of nodes.
+const DETOURS_MAX: usize = 8;
 
 /// How the last attempt to connect to each peer went, unless it made a direct connection. Cheap to clone.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct Troubles {
     by_node: Arc<Mutex<BTreeMap<NodeId, Trouble>>>,
+    /// A permit for each attempt through relays.
+    pub detours: Arc<Semaphore>,
+}
+
+impl Default for Troubles {
+    fn default() -> Self {
+        Self { by_node: Arc::default(), detours: Arc::new(Semaphore::new(DETOURS_MAX)) }
+    }
 }
 
 #[derive(Debug)]

@@ -4,7 +4,8 @@
 //! xxh3-128 over all before it (16). The body is `key length (4) | key | record length (4) | record`
 //! for each record, in key order. A chunk stands alone: it is verified before any of it is used.
 
-use kvcore::SnapshotId;
+use bytes::Bytes;
+use kvcore::{Generation, SnapshotId};
 use thiserror::Error;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
@@ -38,6 +39,32 @@ pub enum ChunkDamage {
     Records,
 }
 
+/// The parts of a snapshot, in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Section {
+    Records,
+    /// Rows that no client sees.
+    System,
+    End,
+}
+
+impl Section {
+    pub(super) fn next(self) -> Self {
+        match self {
+            Self::Records => Self::System,
+            Self::System | Self::End => Self::End,
+        }
+    }
+
+    /// Where its rows are stored in an installation.
+    pub(super) fn of(self, generation: Generation) -> Generation {
+        match self {
+            Self::Records => generation,
+            Self::System | Self::End => generation.system(),
+        }
+    }
+}
+
 /// A chunk being filled.
 pub(super) struct ChunkWriter {
     id: SnapshotId,
@@ -46,15 +73,13 @@ pub(super) struct ChunkWriter {
     bytes: Vec<u8>,
 }
 
-/// A finished chunk.
-pub(super) struct FinishedChunk<'a> {
-    pub(super) bytes: &'a [u8],
-    pub(super) checksum: [u8; CHECKSUM_BYTES],
-}
-
 impl ChunkWriter {
-    pub(super) fn new(id: SnapshotId) -> Self {
-        Self { id, number: 0, records: 0, bytes: vec![0; HEADER_BYTES] }
+    /// A chunk whose body will have about so many bytes.
+    pub(super) fn new(id: SnapshotId, number: u32, body_bytes: usize) -> Self {
+        // The last record goes beyond them.
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + body_bytes + body_bytes / 8);
+        bytes.resize(HEADER_BYTES, 0);
+        Self { id, number, records: 0, bytes }
     }
 
     /// Bytes of the body so far.
@@ -72,7 +97,7 @@ impl ChunkWriter {
     }
 
     /// Completes the chunk.
-    pub(super) fn finish(&mut self) -> FinishedChunk<'_> {
+    pub(super) fn finish(mut self) -> Bytes {
         let body = u32::try_from(self.len()).expect("a chunk ends with the record that fills it");
         self.bytes[..8].copy_from_slice(&self.id.get().to_le_bytes());
         self.bytes[8..12].copy_from_slice(&self.number.to_le_bytes());
@@ -80,15 +105,13 @@ impl ChunkWriter {
         self.bytes[16..HEADER_BYTES].copy_from_slice(&body.to_le_bytes());
         let checksum = xxh3_128(&self.bytes).to_le_bytes();
         self.bytes.extend_from_slice(&checksum);
-        FinishedChunk { bytes: &self.bytes, checksum }
+        self.bytes.into()
     }
+}
 
-    /// Begins the next chunk in the same memory.
-    pub(super) fn next(&mut self) {
-        self.number += 1;
-        self.records = 0;
-        self.bytes.truncate(HEADER_BYTES);
-    }
+/// The checksum of a chunk that was finished here.
+pub(super) fn checksum_of(chunk: &[u8]) -> &[u8; CHECKSUM_BYTES] {
+    chunk.last_chunk().expect("a finished chunk ends with its checksum")
 }
 
 /// Length of a whole chunk, as its header has it.

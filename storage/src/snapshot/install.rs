@@ -1,20 +1,21 @@
 //! Installing a snapshot into a generation of its own.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::time::Instant;
 
+use kvcore::Generation;
 use kvcore::snapshot::SnapshotManifest;
-use kvcore::{Generation, GroupId};
 use placement::PartitionId;
-use rocksdb::{IngestExternalFileOptions, SstFileWriter};
+use rocksdb::SstFileWriter;
 use thiserror::Error;
 
 use super::super::database::Database;
 use super::super::error::StorageError;
-use super::super::fatal::store_failed;
-use super::super::keys::{self, Family};
+use super::super::keys;
 use super::super::options;
-use super::chunk::{CHECKSUM_BYTES, ChunkDamage, KeyAndRecord, Total, VerifiedChunk};
+use super::chunk::{CHECKSUM_BYTES, ChunkDamage, KeyAndRecord, Section, Total, VerifiedChunk};
+use super::ingest::{Ingestion, ingest, refuse_used_generation};
 use super::partial::{self, FileNote, Header, PartialCopy};
 
 /// Why a snapshot, or a chunk of it, was not taken.
@@ -46,10 +47,8 @@ pub enum InstallError {
         source: ChunkDamage,
     },
     /// Chunks are missing: go on with the one that is due.
-    #[error("only {found} of {expected} chunks were received")]
+    #[error("the snapshot is incomplete after {found} chunks")]
     Incomplete {
-        /// How many chunks the manifest names.
-        expected: u32,
         /// How many were taken.
         found: u32,
     },
@@ -67,7 +66,7 @@ pub enum InstallError {
     Io(#[from] io::Error),
 }
 
-/// Takes the chunks of one snapshot, in order. What it has taken stays on disk when it is dropped,
+/// Takes the chunks of one snapshot, in order. All but the last seconds of it stay on disk when it is dropped,
 /// and an installer of the same manifest and generation goes on from there, in this process or a
 /// later one. [`Database::delete_generation`] discards it.
 pub struct SnapshotInstaller {
@@ -83,6 +82,12 @@ pub struct SnapshotInstaller {
     last_key: Option<Vec<u8>>,
     key: Vec<u8>,
     total: Total,
+    /// Of the chunk that is due, and of the file that is being written.
+    section: Section,
+    file_section: Section,
+    /// When the last file was complete, and whether the chunks since then are kept too.
+    saved_at: Instant,
+    keeps_tail: bool,
     failed: bool,
 }
 
@@ -122,6 +127,10 @@ impl SnapshotInstaller {
             last_key: None,
             key: Vec::new(),
             total: Total::default(),
+            section: Section::Records,
+            file_section: Section::Records,
+            saved_at: Instant::now(),
+            keeps_tail: database.settings().install_loss_max.is_zero(),
             failed: false,
         };
         installer.resume()?;
@@ -135,8 +144,13 @@ impl SnapshotInstaller {
                 self.total.add(checksum, 0);
             }
             self.total.bytes += file.chunk_bytes;
-            self.last_key = Some(file.last_key.clone());
+            self.last_key = Some(file.last_key.clone()).filter(|key| !key.is_empty());
+            let is_measured_system = self.total.chunks > self.manifest.first_system_chunk();
+            if file.is_system || (is_measured_system && !self.manifest.is_streamed) {
+                self.section = Section::System;
+            }
         }
+        self.advance(false);
         let mut bad = None;
         while let Some(bytes) = self.partial.next_of_tail()? {
             match self.check(&bytes) {
@@ -159,6 +173,12 @@ impl SnapshotInstaller {
         self.total.chunks
     }
 
+    /// Whether all chunks are here.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.section == Section::End
+    }
+
     /// Bytes of the chunks that are here.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -178,13 +198,15 @@ impl SnapshotInstaller {
             return Err(InstallError::OutOfOrder { expected, found: number });
         }
         let (chunk, records) = self.check(bytes)?;
-        if number == self.manifest.first_system_chunk() {
-            self.finish_file()?;
-        }
         // From here on an error leaves half a chunk in a file, which cannot be taken back: another
         // installer goes on from what is whole.
         self.failed = true;
-        self.partial.keep(bytes)?;
+        if !records.is_empty() && self.file_section != self.section {
+            self.finish_file()?;
+        }
+        if self.keeps_tail {
+            self.partial.keep(bytes)?;
+        }
         self.write(&records, &chunk.checksum, bytes.len())?;
         self.failed = false;
         Ok(())
@@ -204,14 +226,27 @@ impl SnapshotInstaller {
         if chunk.number != number {
             return Err(InstallError::OutOfOrder { expected: number, found: chunk.number });
         }
-        if number >= self.manifest.chunks {
+        if self.is_complete() {
             return Err(InstallError::Mismatch);
         }
-        let first_system = self.manifest.first_system_chunk();
-        // Rows that no client sees begin anew.
-        let last_key = self.last_key.as_deref().filter(|_| number != first_system);
-        let records = chunk.rows(last_key, number < first_system).map_err(refused)?;
+        let are_records = self.section == Section::Records;
+        let records = chunk.rows(self.last_key.as_deref(), are_records).map_err(refused)?;
         Ok((chunk, records))
+    }
+
+    /// Moves on to the section of the chunk that is due. An empty chunk `ends` a section of a streamed snapshot.
+    fn advance(&mut self, ends: bool) {
+        let due = self.total.chunks;
+        let section = match self.manifest.is_streamed {
+            true if ends => self.section.next(),
+            true => self.section,
+            false if due < self.manifest.first_system_chunk() => Section::Records,
+            false if due < self.manifest.chunks => Section::System,
+            false => Section::End,
+        };
+        if section != self.section {
+            (self.section, self.last_key) = (section, None);
+        }
     }
 
     fn write(
@@ -220,10 +255,7 @@ impl SnapshotInstaller {
         checksum: &[u8; CHECKSUM_BYTES],
         chunk_bytes: usize,
     ) -> Result<(), InstallError> {
-        let generation = match self.total.chunks < self.manifest.first_system_chunk() {
-            true => self.generation,
-            false => self.generation.system(),
-        };
+        let generation = self.section.of(self.generation);
         for (key, record) in records {
             keys::data_into(&mut self.key, self.partition, generation, key);
             let writer = match &mut self.writer {
@@ -241,29 +273,42 @@ impl SnapshotInstaller {
             let last = self.last_key.get_or_insert_default();
             last.clear();
             last.extend_from_slice(key);
+            self.file_section = self.section;
         }
         self.total.add(checksum, chunk_bytes);
         self.checksums.push(*checksum);
         self.chunk_bytes += chunk_bytes as u64;
-        let bytes_max = self.database.settings().install_file_bytes;
-        if self.writer.as_mut().is_some_and(|writer| writer.file_size() >= bytes_max) {
+        let settings = self.database.settings();
+        let (bytes_max, loss_max) = (settings.install_file_bytes, settings.install_loss_max);
+        let is_slow = !self.keeps_tail && self.saved_at.elapsed() >= loss_max;
+        let is_due = |writer: &mut SstFileWriter<'_>| is_slow || writer.file_size() >= bytes_max;
+        if !records.is_empty() && self.writer.as_mut().is_some_and(is_due) {
             self.finish_file()?;
+            self.keeps_tail |= is_slow;
         }
+        self.advance(records.is_empty());
         Ok(())
     }
 
     /// Makes the file that is being written durable, and notes it.
     fn finish_file(&mut self) -> Result<(), InstallError> {
-        let Some(mut writer) = self.writer.take() else { return Ok(()) };
-        writer.finish().map_err(StorageError::engine("finishing a table file"))?;
-        let path = self.partial.file(self.partial.files.len());
+        let Some(path) = self.close_file()? else { return Ok(()) };
+        // The note resumes after the chunks so far, which may have ended the section of the file.
         self.partial.file_complete(FileNote {
             bytes: std::fs::metadata(path)?.len(),
             checksums: std::mem::take(&mut self.checksums),
             chunk_bytes: std::mem::take(&mut self.chunk_bytes),
             last_key: self.last_key.clone().unwrap_or_default(),
+            is_system: self.manifest.is_streamed && self.section == Section::System,
         })?;
+        self.saved_at = Instant::now();
         Ok(())
+    }
+
+    fn close_file(&mut self) -> Result<Option<PathBuf>, InstallError> {
+        let Some(mut writer) = self.writer.take() else { return Ok(None) };
+        writer.finish().map_err(StorageError::engine("finishing a table file"))?;
+        Ok(Some(self.partial.file(self.partial.files.len())))
     }
 
     /// Checks that the snapshot is whole and makes its records part of the store, durably. They are
@@ -275,84 +320,26 @@ impl SnapshotInstaller {
         if self.failed {
             return Err(InstallError::Failed);
         }
-        let (found, expected) = (self.total.chunks, self.manifest.chunks);
-        if found != expected {
-            return Err(InstallError::Incomplete { expected, found });
+        if !self.is_complete() {
+            return Err(InstallError::Incomplete { found: self.total.chunks });
         }
-        if self.total.bytes != self.manifest.bytes
-            || self.total.checksum() != self.manifest.checksum
-        {
+        // Each chunk's checksum covers its snapshot and its number, so a stream that has come to its end is whole.
+        let sums = (self.total.bytes, self.total.checksum());
+        if !self.manifest.is_streamed && sums != (self.manifest.bytes, self.manifest.checksum) {
             // Nothing of it can be used.
             partial::discard(self.partial.path())?;
             return Err(InstallError::Mismatch);
         }
-        self.finish_file()?;
+        let last = self.close_file()?;
         let files = (0..self.partial.files.len()).map(|number| self.partial.file(number));
-        let files: Vec<PathBuf> = files.collect();
+        let files = files.chain(last).collect();
+        let (partition, generation) = (self.partition, self.generation);
         let directory = self.partial.path().to_owned();
-        self.ingest(&directory, files)?;
+        let ingestion = Ingestion { partition, generation, directory: directory.clone(), files };
+        ingest(&self.database, ingestion)?;
         if let Err(error) = partial::discard(&directory) {
             tracing::warn!(directory = %directory.display(), %error, "cannot delete incoming files");
         }
         Ok(())
     }
-
-    fn ingest(&self, directory: &Path, files: Vec<PathBuf>) -> Result<(), InstallError> {
-        // A sweep of the generation comes before this, and then its directory is gone, or after.
-        let held = self.database.incoming_lock();
-        if !partial::is_there(directory) {
-            return Err(InstallError::Failed);
-        }
-        if files.is_empty() {
-            return Ok(());
-        }
-        // Also guards against a second installer of the same generation.
-        refuse_used_generation(&self.database, self.partition, self.generation)?;
-        let mut options = IngestExternalFileOptions::default();
-        // The files were synced when they were finished; they are linked, not copied, and the
-        // manifest that names them is synced before this returns.
-        options.set_move_files(true);
-        // Nobody reads the generation at an earlier point: it is used for the first time. Asking for
-        // consistency with such readers would give the records a sequence number while any digest
-        // is being computed, and RocksDB rewrites each file of the lowest level that has one.
-        options.set_snapshot_consistency(false);
-        options.set_allow_global_seqno(true);
-        options.set_allow_blocking_flush(true);
-        let data = self.database.family(Family::Data);
-        self.database
-            .inner
-            .db
-            .ingest_external_file_cf_opts(data, &options, files)
-            .map_err(StorageError::engine("ingesting table files"))
-            .inspect_err(|error| {
-                // Before the mark passes the record, which the next start has to take back.
-                if error.is_of_a_manifest_sync() {
-                    store_failed(error);
-                }
-            })?;
-        // At once: nothing else would show that the manifest has lost these files.
-        self.database.mark_manifest(&held);
-        Ok(())
-    }
-}
-
-fn refuse_used_generation(
-    database: &Database,
-    partition: PartitionId,
-    generation: Generation,
-) -> Result<(), InstallError> {
-    let in_use = InstallError::GenerationInUse { partition, generation };
-    let point = database.read_point();
-    let replica = point.replica(GroupId::of_partition(partition))?;
-    if replica.is_some_and(|(record, _)| record.generation == generation) {
-        return Err(in_use);
-    }
-    for generation in [generation, generation.system()] {
-        let iterator = point.scan(Family::Data, keys::data_range(partition, generation));
-        if iterator.valid() {
-            return Err(in_use);
-        }
-        iterator.status().map_err(StorageError::engine("inspecting a generation"))?;
-    }
-    Ok(())
 }

@@ -1,22 +1,20 @@
-//! Snapshots of partitions, as checksummed files in chunks.
+//! Snapshots of partitions, streamed in checksummed chunks.
 //!
-//! A snapshot is taken at one point of the store: its records, applied index and configuration
-//! agree. It is written to `snapshots/<id>.snap` and lives there until it is dropped, so that a copy
-//! goes on after a restart of either side. The taker writes what it receives into table files of its
-//! own, keeps them over restarts until they are complete, and hands them to its store, in a generation that nobody reads until the core makes it
-//! current. Neither side holds more than a chunk and a table block in memory, however large the
-//! partition is; the builder keeps 28 bytes for each chunk.
+//! A snapshot is a read point of the store: its records, applied index and configuration agree. The source reads each
+//! chunk when it is requested and writes nothing, so a snapshot ends with its process. The receiver writes table files,
+//! keeps them over restarts until they are complete, and ingests them into a generation that nobody reads until the
+//! core makes it current. Neither side holds more than a few chunks in memory; the source also keeps the first key of
+//! each chunk.
 
-mod build;
 mod chunk;
-mod file;
+mod ingest;
 mod install;
 mod partial;
+mod source;
 
-pub use build::BuildError;
 pub use chunk::ChunkDamage;
-pub use file::{ChunkError, PlacedChunk, SnapshotFile, Snapshots};
 pub use install::{InstallError, SnapshotInstaller};
+pub use source::{BuildError, ChunkError, PlacedChunk, Snapshots};
 
-pub(super) use file::SnapshotDirectory;
+pub(super) use ingest::Ingestions;
 pub(super) use partial::{Header, directory_of, discard, list};

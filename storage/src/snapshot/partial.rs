@@ -1,7 +1,7 @@
 //! What a copy that is under way keeps on disk, so that it goes on after whatever interrupts it.
 //!
 //! `incoming/PARTITION-GENERATION/` holds the table files that are complete, a note that lists them,
-//! and a tail with the chunks that came after the last complete file. The note is durable before
+//! and, for a slow transfer, a tail with the chunks that came after the last complete file. The note is durable before
 //! the tail is cut. The tail needs no sync: its chunks carry their checksums, and one that a power
 //! failure damaged is where the copy goes on from.
 //!
@@ -13,6 +13,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use kvcore::codec::Since;
 use kvcore::snapshot::SnapshotManifest;
 use kvcore::{Generation, codec};
 use placement::PartitionId;
@@ -50,6 +51,9 @@ pub(super) struct FileNote {
     pub chunk_bytes: u64,
     /// The last key in it.
     pub last_key: Vec<u8>,
+    /// In a streamed snapshot, whether it has the rows that no client sees.
+    #[serde(with = "Since::<10>")]
+    pub is_system: bool,
 }
 
 /// The directory of one copy, open to be added to.
@@ -154,9 +158,8 @@ impl PartialCopy {
         fs::create_dir_all(directory)?;
         let mut note = File::create(directory.join(NOTE))?;
         note.write_all(&framed(&codec::encode(header)))?;
-        note.sync_all()?;
+        // Nothing is worth a sync before the first file is complete.
         let tail = open_tail(directory)?;
-        sync_directory(directory)?;
         Ok(Self { path: directory.to_owned(), note, tail, tail_bytes: 0, files: Vec::new() })
     }
 

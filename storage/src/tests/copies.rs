@@ -1,16 +1,15 @@
-//! Copies that are interrupted, on either side, and go on.
+//! Incoming snapshots that are interrupted, and resume.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use kvcore::snapshot::BuiltSnapshot;
+use kvcore::Generation;
 use kvcore::snapshot::SnapshotManifest;
-use kvcore::storage::{Boot, PartialCopy, ReplicaRecord, WriteOp};
-use kvcore::{Generation, GroupId, LogIndex, LogPosition, Term};
+use kvcore::storage::{Boot, PartialCopy, WriteOp};
 use tempfile::TempDir;
 
-use super::snapshots::{FRESH, build, chunks, digest, small, small_chunks, source};
+use super::snapshots::{FRESH, build, digest, measure, small, small_chunks, source};
 use super::support::*;
 use crate::snapshot::{InstallError, SnapshotInstaller};
 use crate::{Database, StoreHandle};
@@ -55,7 +54,7 @@ fn finish(mut installer: SnapshotInstaller, chunks: &[Bytes]) {
 fn a_killed_receiver_goes_on_with_the_chunk_that_is_due() {
     let source = source(400);
     let built = build(&source);
-    let all = chunks(&source, &built.manifest);
+    let all = built.chunks();
     assert!(all.len() > 24);
     for taken in [0, 1, 4, 5, 6, 17, all.len() - 1, all.len()] {
         let directory = killed_after(&built.manifest, &all[..taken]);
@@ -77,7 +76,7 @@ fn a_killed_receiver_goes_on_with_the_chunk_that_is_due() {
 fn an_attempt_that_was_given_up_is_gone_on_with_in_the_same_process() {
     let source = source(200);
     let built = build(&source);
-    let all = chunks(&source, &built.manifest);
+    let all = built.chunks();
     let target = small();
     for until in [3, 9, all.len()] {
         let mut installer = begin_in(&target.database, &built.manifest);
@@ -93,7 +92,7 @@ fn an_attempt_that_was_given_up_is_gone_on_with_in_the_same_process() {
 fn what_a_power_failure_damaged_is_fetched_again_and_nothing_else() {
     let source = source(400);
     let built = build(&source);
-    let all = chunks(&source, &built.manifest);
+    let all = built.chunks();
     let taken = 14;
     let whole = killed_after(&built.manifest, &all[..taken]);
     let tail = fs::read(incoming(whole.path()).join("TAIL")).unwrap();
@@ -143,7 +142,7 @@ fn what_a_power_failure_damaged_is_fetched_again_and_nothing_else() {
 fn a_tail_that_was_not_cut_after_its_file_was_complete_is_passed_over() {
     let source = source(400);
     let built = build(&source);
-    let all = chunks(&source, &built.manifest);
+    let all = built.chunks();
     let target = small();
     let mut installer = begin_in(&target.database, &built.manifest);
     let tail = incoming(target.directory.path()).join("TAIL");
@@ -170,8 +169,8 @@ fn a_tail_that_was_not_cut_after_its_file_was_complete_is_passed_over() {
 fn another_manifest_starts_afresh_and_nothing_of_the_old_one_is_left() {
     let source = source(200);
     let (first, second) = (build(&source), build(&source));
-    let all = chunks(&source, &second.manifest);
-    let directory = killed_after(&first.manifest, &chunks(&source, &first.manifest)[..9]);
+    let all = second.chunks();
+    let directory = killed_after(&first.manifest, &first.chunks()[..9]);
     let (database, _) = open_small(directory.path());
     let installer = begin_in(&database, &second.manifest);
     assert_eq!(installer.resume_point(), 0);
@@ -202,7 +201,7 @@ fn a_copy_that_begins_leaves_those_of_other_partitions_alone() {
 fn a_copy_that_is_swept_while_it_runs_never_becomes_data() {
     let source = source(200);
     let built = build(&source);
-    let all = chunks(&source, &built.manifest);
+    let all = built.chunks();
     let target = small();
     let mut installer = begin_in(&target.database, &built.manifest);
     for (number, chunk) in (0..).zip(&all) {
@@ -219,7 +218,7 @@ fn a_copy_that_is_swept_while_it_runs_never_becomes_data() {
 fn the_node_forgets_copies_that_nobody_can_go_on_with() {
     let source = source(100);
     let built = build(&source);
-    let some = &chunks(&source, &built.manifest)[..5];
+    let some = &built.chunks()[..5];
     // Of a replica that ended.
     let directory = killed_after(&built.manifest, some);
     let (database, _) = open_small(directory.path());
@@ -253,61 +252,10 @@ fn the_node_forgets_copies_that_nobody_can_go_on_with() {
 }
 
 #[test]
-fn a_restarted_source_offers_the_newest_file_that_its_log_goes_on_from() {
-    let source = source(100);
-    let (first, second) = (build(&source), build(&source));
-    let expected = chunks(&source, &second.manifest);
-    let (source, boot) = source.reopen();
-    let BuiltSnapshot { position, manifest } = second.clone();
-    assert_eq!(boot.offers, [(group(), second)]);
-    assert_eq!(position, progress(10).applied);
-    assert_eq!(chunks(&source, &manifest), expected);
-    assert!(source.database.snapshots().chunk(first.manifest.id, 0).is_err(), "it was superseded");
-
-    // The log is truncated beyond it.
-    let mut source = source;
-    let truncated = LogPosition { index: LogIndex(11), term: Term(1) };
-    let record = ReplicaRecord { truncated, ..replica_record(1) };
-    source.write(vec![
-        WriteOp::Replica { group: group(), record },
-        WriteOp::Progress { group: group(), progress: progress(11) },
-    ]);
-    let (source, boot) = source.reopen();
-    assert_eq!(boot.offers, []);
-    assert!(source.database.snapshots().list().unwrap().is_empty());
-}
-
-#[test]
-fn snapshot_files_of_an_ended_replica_are_deleted_at_the_start() {
-    let mut source = source(10);
-    build(&source);
-    source.write(vec![WriteOp::Tombstone { group: group(), replica: replica_record(1).replica }]);
-    let (source, boot) = source.reopen();
-    assert_eq!(boot.offers, []);
-    assert_eq!(source.database.snapshots().list().unwrap(), []);
-    wait_until_empty(&source.directory.path().join("snapshots"));
-    assert!(boot.tombstones.contains(&(GroupId::of_partition(PARTITION), kvcore::ReplicaId(1))));
-}
-
-#[test]
-fn a_chunk_says_where_in_the_snapshot_it_ends() {
-    let source = source(100);
-    let built = build(&source);
-    let mut end = 0;
-    for number in 0..built.manifest.chunks {
-        let chunk = source.database.snapshots().chunk_at(built.manifest.id, number).unwrap();
-        end += chunk.bytes.len() as u64;
-        assert_eq!(chunk.end, end);
-        assert_eq!(chunk.last, number + 1 == built.manifest.chunks);
-    }
-    assert_eq!(end, built.manifest.bytes);
-}
-
-#[test]
 fn a_whole_snapshot_with_a_wrong_sum_is_thrown_away() {
     let source = source(100);
-    let built = build(&source);
-    let all = chunks(&source, &built.manifest);
+    let built = measure(&source);
+    let all = built.chunks();
     let target = small();
     let manifest = SnapshotManifest { checksum: 1, ..built.manifest };
     let mut installer = begin_in(&target.database, &manifest);

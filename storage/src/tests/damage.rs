@@ -443,7 +443,7 @@ fn a_store_opens_though_the_first_record_of_a_partition_is_damaged_and_keeps_no_
 fn source_and_copy(records: u32) -> (Fixture, Fixture) {
     let source = super::snapshots::source(records);
     let built = super::snapshots::build(&source);
-    let chunks = super::snapshots::chunks(&source, &built.manifest);
+    let chunks = built.chunks();
     let mut target = super::snapshots::small();
     let manifest = built.manifest.clone();
     let mut installer =
@@ -507,7 +507,7 @@ fn a_damaged_file_of_a_copy_is_noticed_by_the_scan_and_by_the_cores_own_reads() 
 fn a_copy_takes_the_place_of_damaged_data() {
     let (source, target) = source_and_copy(400);
     let built = super::snapshots::build(&source);
-    let chunks = super::snapshots::chunks(&source, &built.manifest);
+    let chunks = built.chunks();
     for (table, copy) in rotten_copies(&target) {
         println!("{table:?}");
         let (database, _) = open(copy.path());
@@ -532,10 +532,10 @@ fn a_damaged_file_of_a_copy_that_ended_is_not_read_again_and_the_store_goes_on()
         // A verification reads while the replica ends.
         let point = database.read_point();
         database.delete_generation(PARTITION, Generation(2)).unwrap();
-        database.reclaim_deleted(|| true);
+        database.reclaim_deleted(|_| true);
         assert!(database.has_deleted(), "the files are still read");
         drop(point);
-        database.reclaim_deleted(|| true);
+        database.reclaim_deleted(|_| true);
         assert!(!database.has_deleted());
         let rotten = copy.path().join("db").join(table.file_name().unwrap());
         assert!(!rotten.exists(), "{table:?} is still there");

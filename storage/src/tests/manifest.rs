@@ -7,7 +7,7 @@ use kvcore::Generation;
 use kvcore::storage::WriteOp;
 use tempfile::TempDir;
 
-use super::snapshots::{FRESH, build, chunks};
+use super::snapshots::{FRESH, build};
 use super::support::*;
 use crate::OpenError;
 use crate::snapshot::SnapshotInstaller;
@@ -28,11 +28,12 @@ fn ingested() -> (Fixture, TempDir) {
 }
 
 fn ingested_into(fixture: Fixture) -> (Fixture, TempDir) {
-    let manifest = build(&fixture).manifest;
-    let chunks = chunks(&fixture, &manifest);
+    let built = build(&fixture);
+    let (chunks, manifest) = (built.chunks(), built.manifest.clone());
+    drop(built);
     let mut installer =
         SnapshotInstaller::begin(&fixture.database, manifest, PARTITION, FRESH).unwrap();
-    installer.add_chunk(0, &chunks[0]).unwrap();
+    (0..).zip(&chunks).for_each(|(number, chunk)| installer.add_chunk(number, chunk).unwrap());
     let before = fixture.crash();
     installer.finish().unwrap();
     (fixture, before)

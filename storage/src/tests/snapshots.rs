@@ -2,31 +2,43 @@
 
 use std::fs;
 use std::ops::ControlFlow;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvcore::partition::Digest;
 use kvcore::partition::system::{Due, Ending};
-use kvcore::snapshot::BuiltSnapshot;
 use kvcore::snapshot::SnapshotManifest;
 use kvcore::storage::WriteOp;
 use kvcore::{Generation, GroupId, SnapshotId};
+use placement::PartitionId;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::support::*;
-use crate::snapshot::{BuildError, ChunkDamage, ChunkError, InstallError, SnapshotInstaller};
+use crate::snapshot::{
+    BuildError, ChunkDamage, ChunkError, InstallError, SnapshotInstaller, Snapshots,
+};
 use crate::{Database, StorageSettings, StoreHandle};
 
 pub const FRESH: Generation = Generation(2);
 
 pub fn small_chunks() -> StorageSettings {
-    StorageSettings { snapshot_chunk_bytes: 4 << 10, install_file_bytes: 20 << 10, ..settings() }
+    StorageSettings {
+        snapshot_chunk_bytes: 4 << 10,
+        install_file_bytes: 20 << 10,
+        install_loss_max: Duration::ZERO,
+        ..settings()
+    }
 }
 
 /// A store with small chunks and files.
 pub fn small() -> Fixture {
+    with(small_chunks())
+}
+
+fn with(settings: StorageSettings) -> Fixture {
     let Fixture { store, database, directory } = Fixture::with_replica(1);
     drop((store, database));
-    let (database, _, _) = Database::open(directory.path(), small_chunks()).unwrap();
+    let (database, _, _) = Database::open(directory.path(), settings).unwrap();
     Fixture { store: StoreHandle::new(database.clone()), database, directory }
 }
 
@@ -39,19 +51,43 @@ pub fn source(count: u32) -> Fixture {
     fixture
 }
 
-pub fn build(fixture: &Fixture) -> BuiltSnapshot {
-    let mut pace = |_| ControlFlow::Continue(());
-    fixture.database.snapshots().build(group(), node_id(1), &mut pace).unwrap()
+/// A snapshot on offer.
+pub struct Built {
+    pub manifest: SnapshotManifest,
+    snapshots: Snapshots,
+}
+
+impl Built {
+    pub fn chunks(&self) -> Vec<Bytes> {
+        let mut chunks = Vec::new();
+        while let Ok(chunk) =
+            self.snapshots.chunk(self.manifest.id, chunks.len().try_into().unwrap())
+        {
+            chunks.push(chunk.bytes);
+            if chunk.last {
+                break;
+            }
+        }
+        chunks
+    }
+}
+
+/// A streamed snapshot.
+pub fn build(fixture: &Fixture) -> Built {
+    let snapshots = Snapshots::new(fixture.database.clone());
+    Built { manifest: snapshots.open(group(), node_id(1)).unwrap().manifest, snapshots }
+}
+
+/// A snapshot as nodes below feature level 10 need it.
+pub fn measure(fixture: &Fixture) -> Built {
+    let snapshots = Snapshots::new(fixture.database.clone());
+    let built = snapshots.measure(group(), node_id(1), &mut |_| ControlFlow::Continue(()));
+    Built { manifest: built.unwrap().manifest, snapshots }
 }
 
 pub fn digest(database: &Database, generation: Generation) -> Digest {
     let state = progress(10).state;
     digest_at(&database.read_point(), generation, &state)
-}
-
-pub fn chunks(fixture: &Fixture, manifest: &SnapshotManifest) -> Vec<Bytes> {
-    let snapshots = fixture.database.snapshots();
-    (0..manifest.chunks).map(|number| snapshots.chunk(manifest.id, number).unwrap()).collect()
 }
 
 fn begin(target: &Fixture, manifest: &SnapshotManifest) -> SnapshotInstaller {
@@ -80,12 +116,11 @@ fn source_with_endings(records: u32) -> Fixture {
 
 #[test]
 fn rows_that_no_client_sees_travel_with_a_copy_and_go_with_its_generation() {
-    for records in [0, 50] {
+    for (records, is_streamed) in [(0, true), (50, true), (0, false), (50, false)] {
         let source = source_with_endings(records);
-        let built = build(&source);
-        assert!(built.manifest.system_chunks > 1);
+        let built = if is_streamed { build(&source) } else { measure(&source) };
         let target = small();
-        let chunks = chunks(&source, &built.manifest);
+        let chunks = built.chunks();
         // Each chunk by another installer, as after a restart.
         for (number, chunk) in (0..).zip(&chunks) {
             begin(&target, &built.manifest).add_chunk(number, chunk).unwrap();
@@ -116,40 +151,115 @@ fn a_digest_tells_of_rows_that_no_client_sees() {
 
 #[test]
 fn a_copy_has_the_digest_of_its_source_although_writes_went_on() {
-    let mut source = source(500);
-    let before = digest(&source.database, Generation(1));
-    let mut writes = 0_u32;
-    let Fixture { store, database, .. } = &mut source;
-    let mut pace = |_| {
-        // Between any two chunks the source is overwritten, extended and moves its applied index.
-        use kvcore::storage::{Store, WriteBatch};
-        writes += 1;
-        let ops = vec![
-            put(1, &(writes * 7).to_be_bytes(), record(99, b"later")),
-            put(1, &(10_000 + writes).to_be_bytes(), record(99, b"later")),
-            WriteOp::Progress { group: group(), progress: progress(10 + u64::from(writes)) },
-        ];
-        store.write(WriteBatch { ops }).unwrap();
-        ControlFlow::Continue(())
-    };
-    let built = database.snapshots().build(group(), node_id(1), &mut pace).unwrap();
-    assert!(writes > 20, "{writes} chunks");
-    assert_eq!(built.position, progress(10).applied);
-    assert_eq!(built.manifest.state, progress(10).state);
-    assert_eq!(built.manifest.configuration, replica_record(1).configuration);
-    assert_eq!(built.manifest.source, node_id(1));
-    assert_eq!(built.manifest.chunks, writes);
-    assert_ne!(digest(&source.database, Generation(1)), before);
+    for offer in [build, measure] {
+        let mut source = source(500);
+        let before = digest(&source.database, Generation(1));
+        let built = offer(&source);
+        assert_eq!(built.manifest.state, progress(10).state);
+        assert_eq!(built.manifest.configuration, replica_record(1).configuration);
+        assert_eq!(built.manifest.source, node_id(1));
+        let target = small();
+        let mut installer = begin(&target, &built.manifest);
+        while !installer.is_complete() {
+            // Between any two chunks the source is overwritten, extended and flushed.
+            let number = installer.resume_point();
+            source.put(1, &(number * 17).to_be_bytes(), record(99, b"later"));
+            source.put(1, &(10_000 + number).to_be_bytes(), record(99, b"later"));
+            source.flush();
+            let chunk = built.snapshots.chunk(built.manifest.id, number).unwrap();
+            installer.add_chunk(number, &chunk.bytes).unwrap();
+            assert_eq!((chunk.end, chunk.last), (installer.bytes(), installer.is_complete()));
+        }
+        assert!(installer.resume_point() > 20);
+        installer.finish().unwrap();
+        assert_ne!(digest(&source.database, Generation(1)), before);
+        assert_eq!(digest(&target.database, FRESH), before);
+    }
+}
 
-    let target = small();
-    let chunks = chunks(&source, &built.manifest);
-    install(&target, &built.manifest, &chunks);
-    assert_eq!(digest(&target.database, FRESH), before);
-    let bytes: usize = chunks.iter().map(Bytes::len).sum();
-    assert_eq!(built.manifest.bytes, bytes as u64);
-    let sums: Vec<u8> =
-        chunks.iter().flat_map(|chunk| chunk[chunk.len() - 16..].to_vec()).collect();
-    assert_eq!(built.manifest.checksum, xxh3_128(&sums));
+#[test]
+fn a_measured_snapshot_names_the_size_and_checksum_of_its_chunks() {
+    let source = source_with_endings(100);
+    let built = measure(&source);
+    let (chunks, manifest) = (built.chunks(), &built.manifest);
+    assert!(manifest.system_chunks > 1 && !manifest.is_streamed);
+    assert_eq!(manifest.chunks as usize, chunks.len());
+    assert_eq!(manifest.bytes, chunks.iter().map(|chunk| chunk.len() as u64).sum::<u64>());
+    let sums: Vec<u8> = chunks.iter().flat_map(|it| it[it.len() - 16..].to_vec()).collect();
+    assert_eq!(manifest.checksum, xxh3_128(&sums));
+    let beyond = built.snapshots.chunk(manifest.id, manifest.chunks);
+    assert!(matches!(beyond, Err(ChunkError::NoChunk { .. })));
+}
+
+#[test]
+fn chunks_are_the_same_in_any_order_of_requests() {
+    let source = source(100);
+    let built = build(&source);
+    let chunk = |number| built.snapshots.chunk(built.manifest.id, number).map(|it| it.bytes);
+    assert!(matches!(chunk(7), Err(ChunkError::NoChunk { .. })), "it is too far ahead");
+    let early = [2, 0, 1, 1, 5, 3, 4].map(|number| (number, chunk(number).unwrap()));
+    let all = built.chunks();
+    assert!(early.iter().all(|(number, chunk)| all[*number as usize] == chunk));
+    // Receivers request a few more than there are.
+    assert!(
+        built
+            .snapshots
+            .chunk(built.manifest.id, 2 + u32::try_from(all.len()).unwrap())
+            .unwrap()
+            .last
+    );
+}
+
+#[test]
+fn a_fast_transfer_writes_each_byte_once_and_resumes_after_its_last_file() {
+    let source = source_with_endings(400);
+    let built = build(&source);
+    let all = built.chunks();
+    for taken in (12..all.len()).step_by(3) {
+        let settings = StorageSettings { install_loss_max: Duration::MAX, ..small_chunks() };
+        let target = with(settings);
+        let mut installer = begin(&target, &built.manifest);
+        for (number, chunk) in (0..).zip(&all[..taken]) {
+            installer.add_chunk(number, chunk).unwrap();
+        }
+        let tail = target.directory.path().join("incoming/7-2/TAIL");
+        assert_eq!(fs::metadata(tail).unwrap().len(), 0);
+        drop(installer);
+        let mut installer = begin(&target, &built.manifest);
+        let first = installer.resume_point();
+        assert!((1..=taken).contains(&(first as usize)), "{first} of {taken}");
+        for (number, chunk) in (0..).zip(&all).skip(first as usize) {
+            installer.add_chunk(number, chunk).unwrap();
+        }
+        installer.finish().unwrap();
+        assert_eq!(digest(&target.database, FRESH), digest(&source.database, Generation(1)));
+    }
+}
+
+#[test]
+fn snapshots_that_wait_for_an_ingestion_share_the_next_one() {
+    let source = source(50);
+    let built = build(&source);
+    let (target, all) = (small(), built.chunks());
+    let partitions = [1, 2, 3].map(PartitionId::new);
+    let held = target.database.incoming_lock();
+    std::thread::scope(|scope| {
+        for partition in partitions {
+            let manifest = built.manifest.clone();
+            let mut installer =
+                SnapshotInstaller::begin(&target.database, manifest, partition, FRESH).unwrap();
+            (0..).zip(&all).for_each(|(number, chunk)| installer.add_chunk(number, chunk).unwrap());
+            scope.spawn(|| installer.finish().unwrap());
+        }
+        while target.database.inner.ingestions.waiting() < partitions.len() {
+            std::thread::yield_now();
+        }
+        drop(held);
+    });
+    for partition in partitions {
+        let page = target.database.read_point().page(partition, FRESH, page_of(b"")).unwrap();
+        assert_eq!(page.records.len(), 50);
+    }
 }
 
 #[test]
@@ -157,7 +267,7 @@ fn an_installed_generation_is_durable_and_becomes_current_by_one_batch() {
     let source = source(200);
     let built = build(&source);
     let target = Fixture::with_replica(1);
-    install(&target, &built.manifest, &chunks(&source, &built.manifest));
+    install(&target, &built.manifest, &built.chunks());
 
     // Not made current: a crash sweeps it and keeps its number used.
     let (swept, boot) = open(target.crash().path());
@@ -177,11 +287,12 @@ fn an_installed_generation_is_durable_and_becomes_current_by_one_batch() {
 #[test]
 fn a_partition_without_records_can_be_copied() {
     let source = source(0);
-    let built = build(&source);
-    assert_eq!((built.manifest.chunks, built.manifest.bytes), (0, 0));
-    let target = Fixture::with_replica(1);
-    install(&target, &built.manifest, &[]);
-    assert_eq!(digest(&target.database, FRESH), digest(&source.database, Generation(1)));
+    for (built, chunks) in [(build(&source), 2), (measure(&source), 0)] {
+        assert_eq!((built.chunks().len(), built.manifest.bytes), (chunks, 0));
+        let target = Fixture::with_replica(1);
+        install(&target, &built.manifest, &built.chunks());
+        assert_eq!(digest(&target.database, FRESH), digest(&source.database, Generation(1)));
+    }
 }
 
 #[test]
@@ -192,9 +303,9 @@ fn values_of_a_mebibyte_are_copied() {
         source.put(1, &number.to_be_bytes(), record(1, &value));
     }
     let built = build(&source);
-    assert_eq!(built.manifest.chunks, 24);
+    assert_eq!(built.chunks().len(), 24 + 2);
     let target = Fixture::with_replica(1);
-    install(&target, &built.manifest, &chunks(&source, &built.manifest));
+    install(&target, &built.manifest, &built.chunks());
     assert_eq!(digest(&target.database, FRESH), digest(&source.database, Generation(1)));
 }
 
@@ -203,7 +314,7 @@ fn a_bad_chunk_is_refused_and_the_copy_goes_on_after_it() {
     let source = source(200);
     let built = build(&source);
     let other = build(&source);
-    let chunks = chunks(&source, &built.manifest);
+    let chunks = built.chunks();
     assert!(chunks.len() > 8);
     let target = Fixture::with_replica(1);
     let mut installer = begin(&target, &built.manifest);
@@ -223,7 +334,7 @@ fn a_bad_chunk_is_refused_and_the_copy_goes_on_after_it() {
             "{error}"
         );
     }
-    let foreign = source.database.snapshots().chunk(other.manifest.id, 1).unwrap();
+    let foreign = other.chunks().swap_remove(1);
     let error = installer.add_chunk(1, &foreign).unwrap_err();
     assert!(
         matches!(error, InstallError::Chunk { source: ChunkDamage::OtherSnapshot { .. }, .. }),
@@ -239,8 +350,8 @@ fn a_bad_chunk_is_refused_and_the_copy_goes_on_after_it() {
 
     let next = installer.resume_point();
     assert_eq!(next, 1);
-    for number in next..built.manifest.chunks {
-        installer.add_chunk(number, &chunks[number as usize]).unwrap();
+    for (number, chunk) in (0..).zip(&chunks).skip(1) {
+        installer.add_chunk(number, chunk).unwrap();
     }
     installer.finish().unwrap();
     assert_eq!(digest(&target.database, FRESH), digest(&source.database, Generation(1)));
@@ -249,15 +360,18 @@ fn a_bad_chunk_is_refused_and_the_copy_goes_on_after_it() {
 #[test]
 fn an_incomplete_or_mismatching_copy_installs_nothing() {
     let source = source(200);
-    let built = build(&source);
-    let chunks = chunks(&source, &built.manifest);
+    let built = measure(&source);
+    let chunks = built.chunks();
     let target = Fixture::with_replica(1);
     let empty = digest(&target.database, FRESH);
 
-    let mut installer = begin(&target, &built.manifest);
-    installer.add_chunk(0, &chunks[0]).unwrap();
-    let error = installer.finish().unwrap_err();
-    assert!(matches!(error, InstallError::Incomplete { found: 1, .. }), "{error}");
+    for built in [&build(&source), &built] {
+        let (mut installer, chunks) = (begin(&target, &built.manifest), built.chunks());
+        for (number, chunk) in (0..).zip(&chunks[..chunks.len() - 1]) {
+            installer.add_chunk(number, chunk).unwrap();
+        }
+        assert!(matches!(installer.finish(), Err(InstallError::Incomplete { .. })));
+    }
 
     let manifest = SnapshotManifest { checksum: 1, ..built.manifest.clone() };
     let mut installer = begin(&target, &manifest);
@@ -298,53 +412,24 @@ fn a_generation_in_use_is_not_installed_into() {
 }
 
 #[test]
-fn snapshot_files_outlive_a_restart_and_ids_never_come_again() {
+fn a_snapshot_ends_with_its_process_and_ids_never_come_again() {
     let source = source(100);
-    let first = build(&source);
-    let second = build(&source);
-    assert!(second.manifest.id > first.manifest.id);
-    let expected = chunks(&source, &first.manifest);
-    source.database.snapshots().discard(second.manifest.id).unwrap();
-    source.database.snapshots().discard(second.manifest.id).unwrap();
-
-    let snapshots = source.directory.path().join("snapshots");
-    fs::write(snapshots.join("9.tmp"), "half").unwrap();
-    fs::write(snapshots.join("10.snap"), "a file that nobody finished").unwrap();
-    let (source, _) = source.reopen();
-    let listed = source.database.snapshots().list().unwrap();
-    assert_eq!(listed.len(), 1);
-    assert_eq!(listed[0].manifest, first.manifest);
-    assert_eq!((listed[0].group, listed[0].position), (group(), first.position));
-    assert_eq!(fs::read_dir(&snapshots).unwrap().count(), 1);
-    assert_eq!(chunks(&source, &first.manifest), expected);
-    let third = build(&source);
-    assert!(third.manifest.id > second.manifest.id);
-
-    let gone = source.database.snapshots().chunk(second.manifest.id, 0).unwrap_err();
-    assert!(matches!(gone, ChunkError::NoSnapshot(id) if id == second.manifest.id));
-    let beyond = first.manifest.chunks;
-    let absent = source.database.snapshots().chunk(first.manifest.id, beyond).unwrap_err();
-    assert!(matches!(absent, ChunkError::NoChunk { number, .. } if number == beyond));
-
-    for built in [first, third] {
-        source.database.snapshots().discard(built.manifest.id).unwrap();
+    let Built { manifest: first, snapshots } = build(&source);
+    let second = snapshots.open(group(), node_id(1)).unwrap().manifest;
+    assert!(second.id > first.id && source.database.is_read());
+    for id in [first.id, second.id, second.id] {
+        snapshots.discard(id);
+        assert!(matches!(snapshots.chunk(id, 0), Err(ChunkError::NoSnapshot(it)) if it == id));
     }
-    assert!(source.database.snapshots().list().unwrap().is_empty());
-}
+    assert!(!source.database.is_read());
+    drop(snapshots);
 
-#[test]
-fn a_damaged_snapshot_file_is_noticed_by_its_source() {
-    let source = source(100);
-    let built = build(&source);
-    let path = source.directory.path().join(format!("snapshots/{}.snap", built.manifest.id));
-    let mut bytes = fs::read(&path).unwrap();
-    bytes[5000] ^= 1;
-    fs::write(&path, &bytes).unwrap();
-    let answers: Vec<_> = (0..built.manifest.chunks)
-        .map(|number| source.database.snapshots().chunk(built.manifest.id, number))
-        .collect();
-    let damaged = |answer: &&Result<Bytes, ChunkError>| matches!(answer, Err(ChunkError::Damaged(id)) if *id == built.manifest.id);
-    assert_eq!(answers.iter().filter(damaged).count(), 1);
+    let files_of_an_earlier_release = source.directory.path().join("snapshots");
+    fs::create_dir(&files_of_an_earlier_release).unwrap();
+    fs::write(files_of_an_earlier_release.join("10.snap"), "chunks").unwrap();
+    let (source, _) = source.reopen();
+    assert!(!files_of_an_earlier_release.exists());
+    assert!(build(&source).manifest.id > second.id);
 }
 
 #[test]
@@ -355,13 +440,13 @@ fn a_build_can_be_stopped_and_leaves_nothing() {
         left -= 1;
         if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     };
-    let snapshots = source.database.snapshots();
-    let stopped = snapshots.build(group(), node_id(1), &mut pace);
+    let snapshots = Snapshots::new(source.database.clone());
+    let stopped = snapshots.measure(group(), node_id(1), &mut pace);
     assert!(matches!(stopped, Err(BuildError::Stopped)));
-    assert_eq!(fs::read_dir(source.directory.path().join("snapshots")).unwrap().count(), 0);
-    let cluster = snapshots.build(GroupId::CLUSTER, node_id(1), &mut pace);
+    assert!(!source.database.is_read());
+    let cluster = snapshots.measure(GroupId::CLUSTER, node_id(1), &mut pace);
     assert!(matches!(cluster, Err(BuildError::NotAPartition)));
-    let nobody = snapshots.build(GroupId::from_raw(500), node_id(1), &mut pace);
+    let nobody = snapshots.measure(GroupId::from_raw(500), node_id(1), &mut pace);
     assert!(matches!(nobody, Err(BuildError::NoReplica(group)) if group.get() == 500));
 }
 
@@ -370,7 +455,7 @@ fn golden_chunk_bytes() {
     let mut source = Fixture::with_replica(1);
     source.put(1, b"k", record(1, b"v"));
     let built = build(&source);
-    let chunk = source.database.snapshots().chunk(built.manifest.id, 0).unwrap();
+    let chunk = built.chunks().swap_remove(0);
     let (covered, checksum) = chunk.split_at(chunk.len() - 16);
     let hex: String = covered.iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(built.manifest.id, SnapshotId(1));

@@ -110,15 +110,6 @@ impl Fixture {
     }
 }
 
-/// Waits until the thread that deletes has emptied a directory.
-pub fn wait_until_empty(directory: &Path) {
-    let give_up = Instant::now() + Duration::from_secs(10);
-    while fs::read_dir(directory).unwrap().count() > 0 {
-        assert!(Instant::now() < give_up, "something is left in {}", directory.display());
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
 pub fn copy_directory(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     let entries = || fs::read_dir(from).unwrap().map(Result::unwrap);
@@ -261,7 +252,7 @@ pub fn sweep(
     generation: Generation,
 ) -> Result<(), StorageError> {
     database.delete_generation(partition, generation)?;
-    database.reclaim_deleted(|| true);
+    database.reclaim_deleted(|_| true);
     Ok(())
 }
 

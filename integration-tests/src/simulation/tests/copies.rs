@@ -73,8 +73,13 @@ fn a_copy_goes_on_under_another_leader() {
     });
     let built = stage.world.snapshots;
     let next = stage.followers().into_iter().find(|node| *node != absent).expect("three nodes");
-    let request = stage.transfer(leader, next);
-    assert_eq!(stage.await_answer(request), Reply::Done);
+    // Right after a check of its quorum, a leader has heard nobody.
+    let is_transferred = (0..5).any(|_| {
+        stage.run(50 * MILLIS);
+        let request = stage.transfer(leader, next);
+        stage.await_answer(request) == Reply::Done
+    });
+    assert!(is_transferred);
     stage.until("the next leader hears of the copy", |world| {
         world.leader(group()) == Some(next) && copy_of(world, replica).is_some()
     });
@@ -85,22 +90,19 @@ fn a_copy_goes_on_under_another_leader() {
 }
 
 #[test]
-fn both_sides_restart_and_the_copy_goes_on_with_the_chunks_that_are_there() {
-    let (mut stage, absent, replica) = with_an_absent_follower(900 * MILLIS..SECONDS);
-    let mut done = 0;
-    stage.within(10 * SECONDS, "some chunks", |world| {
-        done = copy_of(world, replica).map_or(0, |copy| copy.bytes_done);
-        done > 0
-    });
-    let built = stage.world.snapshots;
-    let leader = stage.leader();
-    stage.world.kill(absent, 500 * MILLIS);
-    stage.world.kill(leader, 500 * MILLIS);
-    stage.within(60 * SECONDS, "the copy to be complete", |world| is_caught_up(world, absent));
-    let counters = &stage.world.counters;
-    assert!(counters.snapshots_resumed >= 1, "the receiver began anew");
-    assert!(stage.world.snapshots <= built + 1, "{} were built", stage.world.snapshots - built);
-    stage.ends_well();
+fn a_transfer_resumes_after_a_restart_of_its_target_and_starts_over_after_one_of_its_source() {
+    for is_source in [false, true] {
+        let (mut stage, absent, replica) = with_an_absent_follower(900 * MILLIS..SECONDS);
+        stage.within(10 * SECONDS, "some chunks", |world| {
+            copy_of(world, replica).is_some_and(|copy| copy.bytes_done > 0)
+        });
+        let built = stage.world.snapshots;
+        stage.world.kill(if is_source { stage.leader() } else { absent }, 500 * MILLIS);
+        stage.within(60 * SECONDS, "the copy to be complete", |world| is_caught_up(world, absent));
+        assert_eq!(stage.world.counters.snapshots_resumed > 0, !is_source);
+        assert_eq!(stage.world.snapshots, built + u64::from(is_source));
+        stage.ends_well();
+    }
 }
 
 #[test]

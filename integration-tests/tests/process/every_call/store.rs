@@ -14,7 +14,7 @@ use kvcore::{Generation, GroupId, LogIndex, LogPosition, ReplicaId, Term, Versio
 use placement::PartitionId;
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};
-use storage::snapshot::SnapshotInstaller;
+use storage::snapshot::{SnapshotInstaller, Snapshots};
 use storage::{Database, EXIT_STORE_FAILED, StorageSettings, StoreHandle};
 
 /// The directory on the faulty disk. The store makes its own further down.
@@ -49,17 +49,21 @@ fn work(home: &Path) -> anyhow::Result<()> {
     replica.check()?;
     replica.promise()?;
     for copy in boot.partial_copies {
-        replica.install(copy.manifest, copy.generation)?;
+        replica.resume(copy.manifest, copy.generation)?;
     }
     for _ in 0..3 {
         replica.add(2)?;
         replica.database.sync()?;
         replica.promise()?;
     }
-    let (group, snapshots) = (GroupId::of_partition(PARTITION), replica.database.snapshots());
-    let built = snapshots.build(group, identity.node, &mut |_| ControlFlow::Continue(()))?;
-    replica
-        .install(built.manifest, Generation(generation_max.max(replica.generation).get() + 1))?;
+    let (group, snapshots) =
+        (GroupId::of_partition(PARTITION), Snapshots::new(replica.database.clone()));
+    let manifest = snapshots.open(group, identity.node)?.manifest;
+    replica.install(
+        snapshots,
+        manifest,
+        Generation(generation_max.max(replica.generation).get() + 1),
+    )?;
     replica.add(2)?;
     replica.check()
 }
@@ -82,17 +86,26 @@ impl Replica<'_> {
         Ok(())
     }
 
+    /// What an interrupted transfer has kept can be opened. Its source has ended with the process.
+    fn resume(&self, manifest: SnapshotManifest, generation: Generation) -> anyhow::Result<()> {
+        drop(SnapshotInstaller::begin(&self.database, manifest, PARTITION, generation)?);
+        Ok(self.database.delete_generation(PARTITION, generation)?)
+    }
+
     fn install(
         &mut self,
+        snapshots: Snapshots,
         manifest: SnapshotManifest,
         generation: Generation,
     ) -> anyhow::Result<()> {
-        let (id, chunks) = (manifest.id, manifest.chunks);
+        let id = manifest.id;
         let mut installer =
             SnapshotInstaller::begin(&self.database, manifest, PARTITION, generation)?;
-        for number in installer.resume_point()..chunks {
-            installer.add_chunk(number, &self.database.snapshots().chunk(id, number)?)?;
+        while !installer.is_complete() {
+            let number = installer.resume_point();
+            installer.add_chunk(number, &snapshots.chunk(id, number)?.bytes)?;
         }
+        drop(snapshots);
         installer.finish()?;
         let old = std::mem::replace(&mut self.generation, generation);
         self.write(Vec::new())?;

@@ -8,12 +8,14 @@ mod drive;
 mod input;
 mod output;
 mod report;
+mod sleep;
 mod tick;
 
 use std::collections::VecDeque;
 
 use raft::eraftpb::Message;
 
+pub(crate) use self::sleep::Contact;
 use super::change::Changes;
 use super::expiry::Expiry;
 use super::fetch::LogFetches;
@@ -32,7 +34,7 @@ use super::verify::Verifier;
 use crate::cluster::{ClusterOutcome, ClusterRefusal};
 use crate::configuration::{Configuration, Member};
 use crate::event::{Alarm, Effect, Reply};
-use crate::ids::{ReplicaId, Revision, SyncId};
+use crate::ids::{LogIndex, ReplicaId, Revision, SyncId};
 use crate::level::Level;
 use crate::read_gate::ReadGate;
 use crate::snapshot::BuiltSnapshot;
@@ -61,8 +63,10 @@ pub(crate) struct Replica<R> {
     vote_sync: Option<SyncId>,
     /// Something happened since the node looked after it last.
     is_stirred: bool,
-    /// Ticks since the last heartbeat that raft-rs did not see; none if it sent the last one.
-    ticks_at_rest: Option<usize>,
+    /// Whether the last heartbeat was one that raft-rs did not see.
+    is_resting: bool,
+    /// For how many ticks this leader's log has ended at this index, and no reader has asked for a longer lease.
+    quiet: (usize, LogIndex),
     /// No move waits for what the learners of this leader have.
     learners_at_leisure: bool,
     /// Since the start, a leader's entries have followed those that are here: none is forgotten.
@@ -102,7 +106,8 @@ impl<R> Replica<R> {
             held: VecDeque::new(),
             vote_sync: None,
             is_stirred: true,
-            ticks_at_rest: None,
+            is_resting: false,
+            quiet: (0, LogIndex(0)),
             learners_at_leisure: false,
             is_log_proven: false,
             ended: false,

@@ -91,7 +91,10 @@ impl<R> Replica<R> {
     }
 
     fn copy_at(&self, replica: ReplicaId, now: Time) -> Copy {
-        let Some(copy) = self.transfers.to(&self.raft, replica) else { return Copy::default() };
+        let Some(copy) = self.transfers.to(&self.raft, replica) else {
+            let bytes = self.transfers.bytes_installed(replica);
+            return Copy { bytes_done: bytes, bytes_total: bytes, ..Copy::default() };
+        };
         let trouble = copy.last_failure.map(|failure| match failure {
             CopyFailure::DiskFull => CopyTrouble::DiskFull,
             CopyFailure::FellOffTheLog { .. } => CopyTrouble::FellOff,

@@ -3,6 +3,7 @@
 //! What a group needs from time to time. Of thousands, few need anything at a given tick: the node looks after those
 //! in which something happened, and after the rest more rarely.
 
+use placement::NodeId;
 use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_INDEX, ProgressState, StateRole};
 
@@ -72,7 +73,7 @@ impl<R> Replica<R> {
     }
 
     /// Whether this leader's heartbeats have nothing to say but that it is there.
-    fn is_at_rest(&self, turn: &Turn<'_, R>) -> bool {
+    pub(super) fn is_at_rest(&self, turn: &Turn<'_, R>) -> bool {
         let inner = &self.raft.raw.raft;
         let last = inner.raft_log.last_index();
         turn.level >= Level::THIRD
@@ -91,10 +92,9 @@ impl<R> Replica<R> {
 
     /// One tick of a leader whose group is at rest. Returns whether it was one.
     pub fn tick_at_rest(&mut self, turn: &mut Turn<'_, R>) -> bool {
-        let ticks = self.ticks_at_rest.map_or(turn.settings.heartbeat_ticks, |ticks| ticks + 1);
-        let is_due = ticks >= turn.settings.heartbeat_ticks;
+        let is_due = turn.is_pulse || !self.is_resting;
         if (self.is_stirred || is_due) && !self.is_at_rest(turn) {
-            if self.ticks_at_rest.take().is_some() {
+            if std::mem::take(&mut self.is_resting) {
                 // raft-rs has not counted the ticks since the last heartbeat.
                 self.raft.raw.ping();
             }
@@ -112,22 +112,24 @@ impl<R> Replica<R> {
                 return true;
             }
         }
-        self.ticks_at_rest = Some(if is_due { 0 } else { ticks });
+        self.is_resting = true;
+        self.note_quiet_tick();
         if is_due {
-            self.gather_heartbeats(turn);
+            self.heartbeats().for_each(|(to, heartbeat)| turn.heartbeats.add(to, heartbeat));
         }
         true
     }
 
-    fn gather_heartbeats(&self, turn: &mut Turn<'_, R>) {
+    /// The heartbeats of this leader, whose group is at rest.
+    pub fn heartbeats(&self) -> impl Iterator<Item = (NodeId, GroupHeartbeat)> {
         let (group, from, term, commit) =
             (self.raft.group, self.raft.id, self.raft.term(), self.raft.committed());
-        for member in self.raft.configuration().members.iter().filter(|it| it.replica != from) {
+        let others = self.raft.configuration().members.iter().filter(move |it| it.replica != from);
+        others.map(move |member| {
             let to = member.replica;
             let returned = self.freshness.proven_of(to, term);
-            let heartbeat = GroupHeartbeat { group, from, to, term, commit, returned };
-            turn.heartbeats.add(member.node, heartbeat);
-        }
+            (member.node, GroupHeartbeat { group, from, to, term, commit, returned })
+        })
     }
 
     /// Takes a heartbeat and returns the answer; none if raft-rs has to see it.

@@ -56,6 +56,11 @@ impl Download {
         self.offer.get_snapshot().get_metadata().index
     }
 
+    /// The size of a streamed snapshot is known only at its end.
+    fn bytes_total(&self) -> u64 {
+        if self.complete { self.bytes } else { self.manifest.bytes.max(self.bytes) }
+    }
+
     /// Whether an offer of the present leader takes the place of what is being taken. A leader does
     /// not offer to a replica that takes something useful, but for the moment in which it does not
     /// know; an offer that was delayed on its way is older than the one that came before it.
@@ -78,6 +83,11 @@ struct Partial {
 impl Incoming {
     pub fn generation_max(&self) -> Generation {
         self.generation_max
+    }
+
+    /// Whether no snapshot is being received, nor kept in part.
+    pub fn is_idle(&self) -> bool {
+        self.current.is_none() && self.partial.is_none()
     }
 
     /// The snapshot that raft-rs installs.
@@ -198,7 +208,7 @@ impl Incoming {
             let progress = CopyProgress {
                 index: LogIndex(incoming.index()),
                 bytes_done: incoming.bytes,
-                bytes_total: incoming.manifest.bytes,
+                bytes_total: incoming.bytes_total(),
             };
             let message = PeerMessage::SnapshotTaking { group, replica, progress };
             turn.effects.push(Effect::Send { to, message });
@@ -237,7 +247,12 @@ impl Incoming {
             return None;
         }
         let mut offer = incoming.offer.clone();
-        self.current = Some(Download { complete: true, ..incoming });
+        let is_streamed = incoming.manifest.is_streamed;
+        let bytes = if is_streamed { incoming.bytes } else { incoming.manifest.bytes };
+        self.current = Some(Download { complete: true, bytes, ..incoming });
+        if is_streamed {
+            self.report_progress(raft, turn);
+        }
         // What a snapshot holds is committed whoever leads: an offer of an earlier leader is as
         // good as one of the present leader.
         if offer.term < raft.raw.raft.term

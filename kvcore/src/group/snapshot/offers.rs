@@ -1,7 +1,7 @@
 //! Snapshots on their way out: built when a follower needs one, kept while somebody may take them.
 //!
-//! A file serves every follower that its configuration names, and outlives its builder's
-//! leadership and process; it is dropped when nobody has use for it any more.
+//! A snapshot serves every follower that its configuration names, and outlives its builder's leadership, but not its
+//! process. It is dropped when nobody needs it, because it keeps the store from reclaiming space.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ const OFFER_STALLS_MAX: u32 = 6;
 const LISTEN_TICKS: u32 = 3;
 
 /// Snapshots of one group on offer: a follower that was added later needs one of its own, and each
-/// takes the disk space of the partition.
+/// keeps overwritten values on disk.
 const OFFERS_MAX: usize = 3;
 
 /// What group 0's snapshot carries: the state itself, it is small.
@@ -60,7 +60,8 @@ pub(crate) struct Offers {
 struct Offer {
     manifest: SnapshotManifest,
     snapshot: Snapshot,
-    used: Time,
+    /// When it was last needed; none once its transfer is complete.
+    used: Option<Time>,
 }
 
 impl Offers {
@@ -84,14 +85,6 @@ impl Offer {
 }
 
 impl Offers {
-    /// A file of this group from before the node stopped.
-    pub fn found(&mut self, raft: &mut RaftGroup, built: BuiltSnapshot, now: Time) {
-        // raft-rs takes a snapshot only while the log goes on from it.
-        if built.position.index >= raft.log().record.truncated.index {
-            self.add(raft, built, now);
-        }
-    }
-
     /// Starts to build a snapshot if raft-rs wants one to offer.
     pub fn build_wanted<R>(
         &mut self,
@@ -151,7 +144,7 @@ impl Offers {
         let BuiltSnapshot { position, manifest } = built;
         let data = codec::encode(&manifest);
         let snapshot = to_raft(position, &manifest.configuration, data.into());
-        self.files.push(Offer { manifest, snapshot, used: now });
+        self.files.push(Offer { manifest, snapshot, used: Some(now) });
         self.publish(raft);
     }
 
@@ -190,11 +183,21 @@ impl Offers {
 
     /// Notes that the snapshot with this index is of use to somebody.
     pub fn note_used(&mut self, index: LogIndex, now: Time) {
-        for offer in &mut self.files {
-            if offer.index() == index {
-                offer.used = now;
-            }
-        }
+        self.set_used(index, Some(now));
+    }
+
+    /// A replica has installed the snapshot with this index. It is dropped unless another transfer needs it.
+    pub fn note_installed(&mut self, index: LogIndex) {
+        self.set_used(index, None);
+    }
+
+    fn set_used(&mut self, index: LogIndex, used: Option<Time>) {
+        self.files.iter_mut().filter(|offer| offer.index() == index).for_each(|it| it.used = used);
+    }
+
+    /// Whether no snapshot is on offer or being built.
+    pub fn is_idle(&self) -> bool {
+        self.files.is_empty() && !self.building
     }
 
     /// Bytes of the file on offer with this index.
@@ -220,7 +223,7 @@ impl Offers {
         self.drop_unless(
             raft,
             |offer| {
-                now.since(offer.used) < unused
+                offer.used.is_some_and(|used| now.since(used) < unused)
                     && offer.index() >= truncated
                     && offer.index() >= oldest_kept
             },

@@ -40,6 +40,8 @@ pub struct CopyState {
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     by_replica: BTreeMap<ReplicaId, Transfer>,
+    /// The sizes of the transfers that have ended. A short one ends before its move has recorded any progress.
+    ended: BTreeMap<ReplicaId, u64>,
 }
 
 #[derive(Clone, Debug)]
@@ -80,6 +82,11 @@ struct Tracked {
 }
 
 impl Transfers {
+    /// Whether no transfer is in progress or waits.
+    pub fn is_idle(&self) -> bool {
+        self.by_replica.is_empty()
+    }
+
     /// The floor under truncation for a log of so many bytes.
     pub fn log_floor(&self, bytes: u64) -> Option<LogIndex> {
         let kept = self.by_replica.values().filter(|copy| bytes <= copy.log_bytes_max);
@@ -178,6 +185,11 @@ impl Transfers {
             return None;
         }
         self.state_of(replica)
+    }
+
+    /// The size of the last snapshot that a replica has installed under this leader, or zero.
+    pub fn bytes_installed(&self, replica: ReplicaId) -> u64 {
+        self.ended.get(&replica).copied().unwrap_or(0)
     }
 
     /// How all copies stand; none if this replica does not lead.
@@ -315,7 +327,7 @@ impl Transfers {
     fn tick_one<R>(
         &mut self,
         raft: &mut RaftGroup,
-        offers: &Offers,
+        offers: &mut Offers,
         tracked: Tracked,
         turn: &Turn<'_, R>,
     ) -> Option<CopyFailure> {
@@ -345,6 +357,7 @@ impl Transfers {
         match copy.phase {
             Phase::Taking if matched >= copy.index => {
                 copy.bytes_done = copy.bytes_total;
+                offers.note_installed(copy.index);
                 copy.phase = Phase::CatchingUp { matched, through: last };
                 if pending.is_some_and(|pending| pending > matched) {
                     // It took another snapshot than raft-rs has sent, which goes on from here.
@@ -362,6 +375,9 @@ impl Transfers {
             }
             Phase::Taking => {}
             Phase::CatchingUp { through, .. } if matched >= through => {
+                let members = &raft.configuration().members;
+                self.ended.retain(|ended, _| members.iter().any(|it| it.replica == *ended));
+                self.ended.insert(replica, copy.bytes_total);
                 self.by_replica.remove(&replica);
             }
             Phase::CatchingUp { through, .. } => {

@@ -5,14 +5,13 @@ use std::time::Duration;
 use placement::NodeId;
 
 use super::Control;
-use crate::cluster::{ClusterCommand, HealthMonitor, HealthSettings};
+use crate::cluster::{ClusterCommand, ClusterState, HealthMonitor, HealthSettings};
 use crate::event::Effect;
 use crate::flow::{Limit, Load, Pressure};
 use crate::group::Turn;
 use crate::level::Level;
 use crate::message::{ClockSample, DiskRoom, LedPartitions, NodeHeartbeat, PeerMessage};
 use crate::node::link::Change;
-use crate::time::Time;
 
 /// A node that was asked for its view has this long to send it, before another one is asked.
 const VIEW_PATIENCE: Duration = Duration::from_secs(1);
@@ -30,7 +29,8 @@ impl<R> Control<R> {
             return;
         }
         self.announce(Change::Heartbeat(from, heartbeat), turn);
-        turn.flow.heard(from, heartbeat.load, turn.now);
+        let stretch = heartbeat_interval(&view, turn).saturating_sub(turn.settings.node_heartbeat);
+        turn.flow.heard(from, heartbeat.load, turn.now + stretch);
         turn.clocks.heard(from, &heartbeat.clock, turn.now);
         if let Some(health) = &mut self.health {
             health.beat(from, heartbeat.disk_ok, turn.now);
@@ -63,15 +63,16 @@ impl<R> Control<R> {
     }
 
     /// Whether heartbeats are due. The others hear immediately that group 0 has moved on.
-    pub fn is_heartbeat_due(&self, now: Time) -> bool {
+    pub fn is_heartbeat_due(&self, turn: &Turn<'_, R>) -> bool {
         let Some(view) = &self.host.view else { return false };
+        let now = if turn.is_pulse { turn.now + turn.settings.tick } else { turn.now };
         now >= self.next_heartbeat || (self.leads_group0() && self.announced < view.revision)
     }
 
     /// Sends heartbeats and, on group 0's leader, judges the others'.
     pub fn send_heartbeats(&mut self, led: LedPartitions, turn: &mut Turn<'_, R>) {
         let Some(view) = self.host.view.clone() else { return };
-        self.next_heartbeat = turn.now + turn.settings.node_heartbeat;
+        self.next_heartbeat = turn.now + heartbeat_interval(&view, turn);
         let tells_more = view.level >= Level::SECOND || turn.faults.level_ignored();
         self.announced = view.revision;
         let disk_ok = !turn.is_disk_stalled;
@@ -119,5 +120,12 @@ impl<R> Control<R> {
         if !changes.is_empty() {
             self.propose(ClusterCommand::SetHealth(changes), turn);
         }
+    }
+}
+
+fn heartbeat_interval<R>(view: &ClusterState, turn: &Turn<'_, R>) -> Duration {
+    match view.level >= Level::TENTH {
+        true => turn.settings.node_heartbeat_among(view.nodes.len()),
+        false => turn.settings.node_heartbeat,
     }
 }

@@ -126,7 +126,7 @@ impl<R> Control<R> {
         }
         self.overtake_lost_views(turn);
         self.to_shard.push_back(ShardEvent::Tick { cluster_ms });
-        if self.is_heartbeat_due(turn.now) {
+        if self.is_heartbeat_due(turn) {
             self.to_shard.push_back(ShardEvent::LedWanted);
         }
     }

@@ -150,6 +150,7 @@ impl<R> Review<'_, R> {
             return Vec::new();
         }
         let budget = Budget { moves_per_node: state.settings.copy.moves_per_node };
+        let budget = if state.settings.copy.is_throttled() { budget } else { budget.shared(plan) };
         let holders = |it: &Move| {
             let nodes = state.replicas_of(it.partition).iter().map(|member| member.node);
             nodes.filter(|node| !state.is_down(*node)).collect()

@@ -112,7 +112,7 @@ impl<R> Host<R> {
 
     /// A replica applied its own removal: nothing of it acts any more, for good.
     pub fn end_replica(&mut self, group: GroupId, turn: &mut Turn<'_, R>) {
-        let Some(mut replica) = self.replicas.remove(group) else { return };
+        let Some(mut replica) = self.take_replica(group) else { return };
         self.desired.replica_ended();
         replica.abandon(turn);
         self.tombstones.insert((group, replica.raft.id));
@@ -127,7 +127,7 @@ impl<R> Host<R> {
 
     /// Deletes the log and data of a replica that was set aside. It then takes a snapshot, and has no vote until then.
     pub fn empty_replica(&mut self, group: GroupId, turn: &mut Turn<'_, R>) {
-        let Some(old) = self.replicas.remove(group) else { return };
+        let Some(old) = self.take_replica(group) else { return };
         let (log, generation) =
             (old.raft.log(), Generation(old.incoming.generation_max().get() + 1));
         let (record, empty) = Birth::Later.records(old.raft.id, log.record.rank, generation);

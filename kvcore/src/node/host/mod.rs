@@ -7,6 +7,7 @@ mod leadership;
 mod lifecycle;
 mod peers;
 mod reconcile;
+mod sleep;
 mod table;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,6 +17,7 @@ use placement::NodeId;
 
 use self::desired::DesiredReplicas;
 use self::peers::Peers;
+use self::sleep::Sleep;
 use self::table::Replicas;
 use super::link::Change;
 use crate::cluster::{ClusterState, FOUNDING_REVISION};
@@ -55,6 +57,7 @@ pub(super) struct Host<R> {
     pub hold: Option<Hold>,
     scope: Scope,
     desired: DesiredReplicas,
+    sleep: Sleep<R>,
     is_handing_over: bool,
     tombstones: BTreeSet<(GroupId, ReplicaId)>,
     /// The highest generation ever current in a group while this process runs, so that a replica
@@ -87,6 +90,7 @@ impl<R> Host<R> {
             hold: None,
             scope,
             desired: DesiredReplicas::default(),
+            sleep: Sleep::default(),
             is_handing_over: false,
             tombstones: boot
                 .tombstones
@@ -113,11 +117,6 @@ impl<R> Host<R> {
             };
             let gate = ReadGate::new(faults.no_lease_check());
             host.add(Replica::boot(replica, machine, gate, origin), effects);
-        }
-        for (group, built) in boot.offers.extract_if(.., |(group, _)| scope.has(*group)) {
-            if let Some(replica) = host.replicas.get_mut(group) {
-                replica.offers.found(&mut replica.raft, built, origin.now);
-            }
         }
         for copy in boot.partial_copies.extract_if(.., |copy| scope.has(copy.group)) {
             if let Some(replica) = host.replicas.get_mut(copy.group) {
@@ -160,6 +159,7 @@ impl<R> Host<R> {
     }
 
     fn peer_replaced(&mut self, node: NodeId, is_chosen: bool) {
+        self.wake_shared(node);
         for replica in self.replicas.iter_mut() {
             if is_chosen {
                 replica.raft.forget_acknowledged(node);
@@ -179,9 +179,16 @@ impl<R> Host<R> {
 
     /// A replica, which is driven in this turn.
     pub fn touch(&mut self, group: GroupId) -> Option<&mut Replica<R>> {
+        self.wake(group);
         let replica = self.replicas.get_mut(group)?;
         self.dirty.insert(group);
         Some(replica)
+    }
+
+    /// Takes a replica away from the host.
+    pub fn take_replica(&mut self, group: GroupId) -> Option<Box<Replica<R>>> {
+        self.wake(group);
+        self.replicas.remove(group)
     }
 
     /// The feature level in force.
@@ -220,7 +227,7 @@ impl<R> Host<R> {
 
     /// Bytes of the committed entries that wait to be applied.
     pub fn unapplied_bytes(&self) -> u64 {
-        self.replicas.iter().map(|replica| replica.machine.unapplied_bytes()).sum()
+        self.replicas.awake().map(|replica| replica.machine.unapplied_bytes()).sum()
     }
 
     /// Takes the heartbeat of a group at rest, and returns the response unless raft-rs gives it.
@@ -230,6 +237,7 @@ impl<R> Host<R> {
         (heartbeat, sent): (GroupHeartbeat, Time),
         turn: &mut Turn<'_, R>,
     ) -> Option<GroupHeartbeat> {
+        self.wake(heartbeat.group);
         let replica = self.replicas.get_mut(heartbeat.group)?;
         let is_theirs = replica.raft.may_speak_for(from, heartbeat.from);
         let answer = is_theirs.then(|| replica.heartbeat(&heartbeat, sent, turn)).flatten();
@@ -249,9 +257,9 @@ impl<R> Host<R> {
     ) {
         let Some(replica) = self.replicas.get_mut(answer.group) else { return };
         let is_theirs = replica.raft.may_speak_for(from, answer.from);
-        if !is_theirs || !replica.heartbeat_answer(&answer, sent, turn) {
+        let is_handled = is_theirs && replica.heartbeat_answer(&answer, sent, turn);
+        if !is_handled && let Some(replica) = self.touch(answer.group) {
             replica.step(from, answer.answer(sent), turn);
-            self.dirty.insert(answer.group);
         }
     }
 
@@ -261,7 +269,7 @@ impl<R> Host<R> {
         let ticks = if self.is_barred(self.node) { 0 } else { ticks };
         self.ticks = self.ticks.wrapping_add(1);
         self.looked_after.clear();
-        for replica in self.replicas.iter_mut() {
+        for replica in self.replicas.awake_mut() {
             let group = replica.raft.group;
             (0..ticks).for_each(|_| replica.tick(turn));
             if replica.is_stirred() || group.get() % TICKS_PER_LOOK == self.ticks % TICKS_PER_LOOK {

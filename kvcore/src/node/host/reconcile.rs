@@ -26,7 +26,7 @@ use crate::time::Time;
 /// answered within a round trip, and nobody waits for them.
 const REMINDERS_EVERY_HEARTBEATS: u32 = 1;
 /// Comparisons of digests that a node starts at a time: each scans a partition on every owner.
-const VERIFICATIONS_MAX: usize = 4;
+const VERIFICATIONS_MAX: usize = 16;
 
 impl<R> Host<R> {
     /// The view changed: replicas get their rank, and what has no place any more is found.
@@ -34,6 +34,7 @@ impl<R> Host<R> {
         let Some(view) = self.view.clone() else { return };
         self.desired.view_changed(&view, self.node, |group| self.scope.has(group));
         self.desired.without_place.clear();
+        self.wake_where(|host, replica| !host.is_settled(replica));
         for replica in self.replicas.iter_mut() {
             let group = replica.raft.group;
             let rank = view.members(group).iter().position(|it| it.replica == replica.raft.id);
@@ -208,8 +209,8 @@ impl<R> Host<R> {
         }
         let open = moves.iter().map(|open| (&open.moved, open.lost.as_slice()));
         let wanted = is_comparison_wanted(view.members(group), open, observed);
-        let busy = self.replicas.iter().filter(|it| it.verifier.is_busy()).count();
-        if !wanted || busy >= VERIFICATIONS_MAX {
+        let busy = || self.replicas.awake().filter(|it| it.verifier.is_busy()).count();
+        if !wanted || busy() >= VERIFICATIONS_MAX {
             return;
         }
         let Some(replica) = self.touch(group) else { return };

@@ -10,12 +10,14 @@ use crate::ids::GroupId;
 pub(in crate::node) struct Replicas<R> {
     /// Boxed: each is kilobytes long.
     places: Vec<Option<Box<Replica<R>>>>,
+    /// Beside them, so that a walk over those that are awake touches no others.
+    asleep: Vec<bool>,
     count: usize,
 }
 
 impl<R> Default for Replicas<R> {
     fn default() -> Self {
-        Self { places: Vec::new(), count: 0 }
+        Self { places: Vec::new(), asleep: Vec::new(), count: 0 }
     }
 }
 
@@ -33,11 +35,13 @@ impl<R> Replicas<R> {
         let place = place(replica.raft.group);
         if self.places.len() <= place {
             self.places.resize_with(place + 1, || None);
+            self.asleep.resize(place + 1, false);
         }
         self.count += usize::from(self.places[place].replace(Box::new(replica)).is_none());
     }
 
-    pub fn remove(&mut self, group: GroupId) -> Option<Box<Replica<R>>> {
+    /// Removes a replica that is awake.
+    pub(super) fn remove(&mut self, group: GroupId) -> Option<Box<Replica<R>>> {
         self.places.get_mut(place(group))?.take().inspect(|_| self.count -= 1)
     }
 
@@ -55,9 +59,36 @@ impl<R> Replicas<R> {
 
     /// All of them, first those after `last`: whoever looks at a few at a time comes round.
     pub fn iter_after(&self, last: GroupId) -> impl Iterator<Item = &Replica<R>> {
+        self.places_after(last).filter_map(|place| self.places[place].as_deref())
+    }
+
+    pub fn is_asleep(&self, group: GroupId) -> bool {
+        self.asleep.get(place(group)).is_some_and(|is_asleep| *is_asleep)
+    }
+
+    pub(super) fn set_asleep(&mut self, group: GroupId, is_asleep: bool) {
+        self.asleep[place(group)] = is_asleep;
+    }
+
+    pub fn awake(&self) -> impl Iterator<Item = &Replica<R>> {
+        let awake = self.places.iter().zip(&self.asleep).filter(|(_, is_asleep)| !**is_asleep);
+        awake.filter_map(|(replica, _)| replica.as_deref())
+    }
+
+    pub fn awake_mut(&mut self) -> impl Iterator<Item = &mut Replica<R>> {
+        let awake = self.places.iter_mut().zip(&self.asleep).filter(|(_, is_asleep)| !**is_asleep);
+        awake.filter_map(|(replica, _)| replica.as_deref_mut())
+    }
+
+    /// Those that are awake, in the order of [`Replicas::iter_after`].
+    pub fn awake_after(&self, last: GroupId) -> impl Iterator<Item = &Replica<R>> {
+        let awake = self.places_after(last).filter(|place| !self.asleep[*place]);
+        awake.filter_map(|place| self.places[place].as_deref())
+    }
+
+    fn places_after(&self, last: GroupId) -> impl Iterator<Item = usize> + use<R> {
         let middle = self.places.len().min(place(last) + 1);
-        let (before, after) = self.places.split_at(middle);
-        after.iter().chain(before).filter_map(|replica| replica.as_deref())
+        (middle..self.places.len()).chain(0..middle)
     }
 }
 

@@ -30,7 +30,7 @@ impl ExpiryRound {
         if turn.level < Level::THIRD {
             return;
         }
-        let all = host.replicas.iter_after(self.last);
+        let all = host.replicas.awake_after(self.last);
         let mut due: Vec<GroupId> = Vec::new();
         for replica in all.filter(|replica| replica.expiry.has_expired(&replica.raft, turn)) {
             if due.len() < LOOKS_PER_TICK || replica.expiry.is_late_to_remove(&replica.raft, turn) {

@@ -56,6 +56,7 @@ impl<R> Shard<R> {
 
     /// Advances the replicas by so many ticks, and sends the learners what is due.
     pub fn tick_replicas(&mut self, ticks: u128, turn: &mut Turn<'_, R>) -> ShardEffect {
+        self.host.tick_sleep(ticks, turn);
         self.host.tick_replicas(ticks, turn);
         turn.heartbeats.release(turn.now, turn.effects);
         if turn.muted {
@@ -79,9 +80,11 @@ impl<R> Shard<R> {
 
     /// How the partitions do that this node leads.
     fn led_partitions(&self, now: Time) -> LedPartitions {
-        let mut led = LedPartitions::default();
+        // A group sleeps only while all of its members are well.
+        let count = u32::try_from(self.host.led_asleep()).expect("there are thousands of groups");
+        let mut led = LedPartitions { count, ..LedPartitions::default() };
         let Some(view) = &self.host.view else { return led };
-        for replica in self.host.replicas.iter().filter(|replica| replica.raft.is_leader()) {
+        for replica in self.host.replicas.awake().filter(|replica| replica.raft.is_leader()) {
             let is_fit = |node| node == self.host.node || self.host.peers.is_fit(node, now);
             let voters = replica.raft.voters_at_a_glance(is_fit, now);
             led.count += 1;

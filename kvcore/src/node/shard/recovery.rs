@@ -38,7 +38,7 @@ impl Survivors {
             let replica = host.replicas.get(group);
             let Some(replica) = replica.filter(|it| it.raft.id == survivor.was) else { continue };
             let boot = replica.alone(survivor.member, view.revision);
-            if let Some(mut replica) = host.replicas.remove(group) {
+            if let Some(mut replica) = host.take_replica(group) {
                 replica.abandon(turn);
             }
             turn.write(WriteOp::Replica { group, record: boot.record.clone() });

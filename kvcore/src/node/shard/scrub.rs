@@ -50,7 +50,11 @@ impl Scrubber {
             .settings
             .scrub_every()
             .map_or(u64::MAX, |every| u64::try_from(every.as_millis()).unwrap_or(u64::MAX));
-        let due_ms = now_ms.saturating_sub(every).max(ordered_ms);
+        // The replicas of a new cluster were equal when it was created.
+        let first = view.history.first().filter(|first| first.epoch.get() == 1);
+        let created_ms = first.map_or(0, |first| first.activated_at_ms);
+        let scheduled_ms = Some(now_ms.saturating_sub(every)).filter(|due| *due > created_ms);
+        let due_ms = scheduled_ms.unwrap_or(0).max(ordered_ms);
         // One after another, so that none that cannot be compared keeps the others from it.
         let last = last.unwrap_or(GroupId::CLUSTER);
         let is_fit = |node| node == host.node || host.peers.is_fit(node, turn.now);

@@ -111,7 +111,6 @@ impl MemoryStore {
             cluster: self.cluster.clone(),
             view: self.view.clone(),
             election_timeout: self.election_timeout,
-            offers: Vec::new(),
             partial_copies: Vec::new(),
         }
     }

@@ -172,6 +172,7 @@ fn a_snapshot_whose_state_nobody_can_start_from_is_refused() {
                 bytes: 1,
                 checksum: 1,
                 system_chunks: 0,
+                is_streamed: false,
             };
             let data = match of == GroupId::CLUSTER {
                 true => codec::encode(&(&*state, configuration)),

@@ -168,7 +168,7 @@ fn each_copy_is_where_the_ring_has_it_or_the_node_is_named() {
     let mut copied = a_move(9, "copying", false);
     let moving = told(&[plan(1, "moving", json!([copied]))]);
     let line = old_copies(&status, &ring, &moving);
-    assert_eq!(seen(&line), (Verdict::Pass, "1, kept until their plan is finished"));
+    assert_eq!(seen(&line), (Verdict::Pass, "1, kept until the grace period ends"));
     for gain in ["n2", "n2 (new)"] {
         copied["gain"] = json!(gain);
         let moving = told(&[plan(1, "moving", json!([copied]))]);
@@ -224,7 +224,10 @@ fn a_grace_passes_a_pause_warns_and_a_blocked_plan_fails() {
     let line = plans(&status, &told(&[slow]));
     assert_eq!(
         seen(&line),
-        (Verdict::Warn, "transfers of plan 1 are paused: `kvctl migrate throttle`")
+        (
+            Verdict::Warn,
+            "transfers of plan 1 are paused: `kvctl migrate throttle --bytes-per-second 1GiB`"
+        )
     );
     let line = plans(&status, &told(&[plan(1, "moving", moves("blocked"))]));
     assert_eq!(seen(&line), (Verdict::Fail, "1 moves of plan 1 are blocked: `kvctl migrate why`"));
@@ -257,7 +260,7 @@ fn moves_that_were_not_compared_yet_are_not_said_to_agree() {
     let line = digests(&told(&[plan(1, "published", half)]));
     assert_eq!(
         seen(&line),
-        (Verdict::Pass, "all replicas matched after 1 move; 1 not verified yet")
+        (Verdict::Pass, "1 of 2 moves checked again after the cutover so far, no mismatches")
     );
 }
 

@@ -31,7 +31,8 @@ pub fn print(globals: &Globals, draft: &DraftAnswer) -> Result<(), Failure> {
 fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
     let time = match preview.seconds_at_throttle {
         Some(seconds) => format!("about {}", output::span(seconds * 1000)),
-        None => "unknown: transfers are paused (`kvctl migrate throttle`)".to_owned(),
+        None => "unknown: transfers are paused (`kvctl migrate throttle --bytes-per-second 1GiB`)"
+            .to_owned(),
     };
     let PlanPreview { before, after, .. } = preview;
     let mut text = [
@@ -57,9 +58,9 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
         ),
         entry("duration", &time),
         entry(
-            "balance",
+            "imbalance",
             &format!(
-                "1.00 is even: replicas {:.2} -> {:.2}, primaries {:.2} -> {:.2}",
+                "replicas {:.2} -> {:.2}, primaries {:.2} -> {:.2} (fullest node / average)",
                 before.copies_max_over_mean,
                 after.copies_max_over_mean,
                 before.primaries_max_over_mean,

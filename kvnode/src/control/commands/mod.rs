@@ -17,7 +17,7 @@ use kvcore::cluster::{
 };
 use kvcore::decisions::maintenance;
 use kvcore::report::{Part, Reports};
-use migration::PlanId;
+use migration::{Phase, PlanId};
 use placement::{Change, Epoch, NodeId, NodeName, NodeSpec, RingPlan, Weight};
 use tokio::time::{sleep, timeout, timeout_at};
 
@@ -239,8 +239,9 @@ pub async fn act(
     let plan = plan.or_else(current).ok_or(CommandError::NoPlan)?;
     let at_ms = clock::wall_ms();
     // Once the ring is published, nothing that is left of the plan can wait.
-    if matches!(action, PlanAction::Pause)
+    if matches!(action, PlanAction::Pause | PlanAction::Resume)
         && let Some(published) = view.state.plan(plan).filter(|plan| !plan.is_moving())
+        && (action == PlanAction::Pause || matches!(published.phase, Phase::Aborted { .. }))
     {
         let phase = published.phase.name().to_owned();
         return Err(ClusterRefusal::WrongPhase { plan, phase }.into());

@@ -12,6 +12,7 @@ use crate::control::commands::CommandError;
 use crate::frontend::rejection::{Refusal, chain, of_request, refuse};
 use crate::rpc::error::RequestError;
 use crate::service::TransferError;
+use crate::status::advice::plan_step;
 use crate::status::draft::DraftRefusal;
 use crate::status::plans::{name_of, with_names};
 use crate::status::possible::{can_cancel, can_drain, can_roll_back, is_staged};
@@ -189,8 +190,10 @@ fn of_cluster(refusal: &ClusterRefusal, detail: &str, view: Option<&View>) -> Re
             problem(ProblemCode::NoSuchNode).with_hint("kvctl node ls")
         }
         ClusterRefusal::Barred { .. } => problem(ProblemCode::Barred),
-        ClusterRefusal::PlanUnderWay { .. } => {
-            problem(ProblemCode::PlanUnderWay).with_hint("kvctl migrate watch")
+        ClusterRefusal::PlanUnderWay { plan } => {
+            let step = view.and_then(|view| plan_step(view, view.state.plan(*plan)?));
+            problem(ProblemCode::PlanUnderWay)
+                .with_hint(step.as_deref().unwrap_or("kvctl migrate watch"))
         }
         ClusterRefusal::WrongPhase { plan, .. } => {
             let plan = view.and_then(|view| Some((view, view.state.plan(*plan)?)));

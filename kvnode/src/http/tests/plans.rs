@@ -364,7 +364,7 @@ async fn of_two_who_apply_one_plan_one_wins_and_no_other_epoch_or_digest_does() 
     let next = operator.stage(json!([{ "change": "join", "node": "n5" }])).await;
     let under_way = (409, "plan-under-way", None);
     let problem = operator.refused(apply, applying(&next), under_way).await;
-    assert_eq!(problem["hint"], "kvctl migrate watch");
+    assert_eq!(problem["hint"], "plan 1 is in progress: `kvctl migrate watch`");
 }
 
 #[tokio::test]
@@ -390,6 +390,7 @@ async fn a_plan_is_paused_resumed_cancelled_rolled_back_and_finished_when_its_ph
     operator.post(path, order("resume")).await;
     operator.post(path, order("cancel")).await;
     operator.refused(path, order("cancel"), wrong).await;
+    operator.refused(path, order("resume"), wrong).await;
     let told = operator.get("/v1/admin/migrations").await;
     assert_eq!(
         (&told["plans"][0]["phase"], &told["plans"][0]["reason"]),
@@ -449,7 +450,7 @@ async fn a_grace_is_told_with_its_end_and_a_plan_that_gives_up_a_node_has_none()
     let century_ms = 3_153_600_000_000_u64;
     operator.post("/v1/admin/settings", json!({ "grace_ms": century_ms })).await;
     let want = "none; old replicas are kept until 2123-10-21T22:13:23Z (`kvctl migrate end-grace` \
-        deletes them, `kvctl migrate rollback` returns to the previous ring)";
+        deletes them, `kvctl migrate rollback` undoes plan 1)";
     assert_eq!(hint().await, json!(want).to_string());
     assert!(why().await["plan"]["command"].to_string().contains("rollback"), "{}", why().await);
 
@@ -464,6 +465,21 @@ async fn a_grace_is_told_with_its_end_and_a_plan_that_gives_up_a_node_has_none()
     for told in [hint().await, why().await.to_string()] {
         assert!(!told.contains("rollback") && !told.contains("grace"), "{told}");
     }
+}
+
+#[tokio::test]
+async fn no_rollback_is_advised_to_old_replicas_that_are_down_or_being_deleted() {
+    let operator = Operator::new().await;
+    let is_advised =
+        async || operator.get("/v1/admin/migrations").await["plans"][0]["can_roll_back"] == true;
+    operator.join_n4().await;
+    operator.serve().await;
+    for health in [Health::Down, Health::Up] {
+        operator.order(ClusterCommand::SetHealth(vec![(NodeId::from_u128(1), health)])).await;
+        assert_eq!(is_advised().await, health == Health::Up);
+    }
+    operator.advance(Step::Serving, Advance::to(Transition::Retire)).await;
+    assert!(!is_advised().await);
 }
 
 #[tokio::test]

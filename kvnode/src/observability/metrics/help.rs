@@ -49,6 +49,11 @@ const COUNTERS: &[(&str, &str)] = &[
 
 /// Names and meanings of gauges.
 const GAUGES: &[(&str, &str)] = &[
+    (
+        "ringkv_background_bytes_per_second_limit",
+        "The rate that the pacer allows background work; infinite without clients.",
+    ),
+    ("ringkv_replicas_awake", "Replicas that are ticked; those of idle partitions sleep."),
     ("ringkv_copies_running", "Snapshot transfers in progress, by direction."),
     ("ringkv_redis_connections", "Open Redis client connections."),
     ("ringkv_refusing_entries", "1 while the node rejects log entries because of write pressure."),

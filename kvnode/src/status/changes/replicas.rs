@@ -23,6 +23,7 @@ pub(crate) struct Replicas {
     changing_since: Option<Instant>,
     leaderless_since: Option<Instant>,
     is_leaderless_told: bool,
+    all_are_led: bool,
 }
 
 impl Replicas {
@@ -35,6 +36,7 @@ impl Replicas {
             changing_since: None,
             leaderless_since: None,
             is_leaderless_told: false,
+            all_are_led: false,
         }
     }
 
@@ -45,13 +47,17 @@ impl Replicas {
         at: Instant,
         name: impl Fn(NodeId) -> String,
     ) -> Vec<Line> {
+        if Arc::ptr_eq(&self.told, &now) && Arc::ptr_eq(&self.last, &now) && self.all_are_led {
+            return Vec::new();
+        }
+        self.all_are_led = now.iter().all(|it| it.leader.is_some());
         let is_quiet = is_same(&self.last, &now);
         self.last = now;
         let mut lines: Vec<Line> = self.leaderless(at).into_iter().collect();
         if is_same(&self.told, &self.last) {
             self.changing_since = None;
             // During an election the leaders before it are kept: from them leaderships are won.
-            if self.last.iter().all(|it| it.leader.is_some()) {
+            if self.all_are_led {
                 self.told = Arc::clone(&self.last);
             }
             return lines;

@@ -60,7 +60,7 @@ fn said(down: &[u128]) -> (String, String, Option<String>, usize) {
 fn each_situation_has_its_sentences_and_each_dead_node_its_alarm() {
     let (now, at_risk, next, alarms) = said(&[]);
     assert_eq!(now, "all N partitions");
-    assert_eq!(at_risk, "nothing, even if any one node or zone fails");
+    assert_eq!(at_risk, "nothing; the cluster tolerates the loss of any one node or zone");
     assert_eq!((next, alarms), (None, 0));
 
     let (now, at_risk, next, alarms) = said(&[4]);
@@ -155,6 +155,8 @@ fn a_dead_node_whose_successor_waits_is_replaced_and_others_are_restarted() {
     let view = View::new(Arc::new(state));
     let now = status(&view, &reports(&view, &[2, 22])).availability.now;
     assert!(now.contains("n2 (z2)") && now.contains("n2 (new) (z2)"), "{now}");
+    let hint = status(&view, &reports(&view, &[2, 22])).hint.unwrap();
+    assert!(hint.starts_with("restart n2") && !hint.contains("n2 and n2"), "{hint}");
 }
 
 #[test]

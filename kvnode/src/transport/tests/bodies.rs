@@ -5,7 +5,10 @@ use bytes::Bytes;
 use kvapi::Consistency;
 use kvcore::cluster::ViewChange;
 use kvcore::codec::{self, DecodeError};
-use kvcore::message::{CopyFailure, CopyProgress, GroupHeartbeat, NodeHeartbeat, PeerMessage};
+use kvcore::message::{
+    CopyFailure, CopyProgress, GroupHeartbeat, NodeHeartbeat, PeerMessage, SleepHeartbeat,
+    SleepResponse,
+};
 use kvcore::partition::{Command, Condition};
 use kvcore::{GroupId, LogIndex, ReplicaId, Revision, SnapshotId, Term, Time, Version};
 use placement::{Epoch, NodeId, PartitionId, SnapshotError};
@@ -78,6 +81,19 @@ fn messages() -> Vec<PeerMessage> {
             sent: Time::from_nanos(9),
             answers: vec![group_heartbeat(3)],
         },
+        PeerMessage::SleepHeartbeat(SleepHeartbeat {
+            sent: Time::from_nanos(9),
+            returned: Time::from_nanos(8),
+            woken: (5..50).map(GroupId::from_raw).collect(),
+            asleep: vec![group_heartbeat(3), group_heartbeat(4)],
+            checksum: 7,
+            is_urgent: true,
+        }),
+        PeerMessage::SleepResponse(SleepResponse {
+            sent: Time::from_nanos(10),
+            returned: Time::from_nanos(9),
+            awake: Some((5..50).map(GroupId::from_raw).collect()),
+        }),
     ]
 }
 

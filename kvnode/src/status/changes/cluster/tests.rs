@@ -217,6 +217,6 @@ fn settings_are_told_with_both_values() {
     let change = SettingsChange { copy_bytes_per_second: Some(0), ..SettingsChange::default() };
     assert_eq!(
         story.give(ClusterCommand::Configure(change)),
-        ["INFO settings changed: transfer bytes per second 33554432 -> 0"]
+        ["INFO settings changed: transfer bytes per second 1073741824 -> 0"]
     );
 }

@@ -1,0 +1,119 @@
+//! When a replica may sleep, and how it catches up on the heartbeats that it has slept through.
+
+use std::time::Duration;
+
+use placement::NodeId;
+
+use super::Replica;
+use crate::group::turn::Turn;
+use crate::time::Time;
+
+/// A group sleeps after so many quiet ticks. Its followers have learnt by then how fresh they are.
+const QUIET_TICKS: usize = 10;
+/// A shorter sleep is not worth its messages.
+const SLEEP_MIN: Duration = Duration::from_secs(2);
+
+/// What a node has heard of another while their groups slept.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Contact {
+    /// Raft ticks since the last heartbeat or response.
+    pub silent_ticks: usize,
+    /// Until when that message counts: as a sign of life of a follower, or as a promise to a leader.
+    pub until: Time,
+}
+
+impl<R> Replica<R> {
+    /// Whether this replica has no work, and waits for no time that a tick would have to notice.
+    pub fn is_idle(&self) -> bool {
+        let log = self.raft.log();
+        log.progress.applied.index == log.last()
+            && !self.wants_turn()
+            && self.held.is_empty()
+            && self.vote_sync.is_none()
+            && !self.raft.is_damaged()
+            && !self.raft.is_set_aside()
+            && !self.leadership.is_transferring()
+            && !self.prefix.is_disputed()
+            && self.offers.is_idle()
+            && self.transfers.is_idle()
+            && self.incoming.is_idle()
+            && self.verifier.is_idle()
+    }
+
+    /// Whether this replica leads, and nothing has happened in its group for a while.
+    pub fn is_drowsy(&self) -> bool {
+        self.is_resting && self.quiet.0 >= QUIET_TICKS
+    }
+
+    pub(super) fn note_quiet_tick(&mut self) {
+        let ((ticks, before), last) = (self.quiet, self.raft.log().last());
+        self.quiet = (if last == before { ticks.saturating_add(1) } else { 0 }, last);
+    }
+
+    /// Readers use the lease and ask for it to be renewed, so the group stays awake.
+    pub fn renew_lease(&mut self) {
+        self.quiet.0 = 0;
+        self.reads.renew_lease();
+    }
+
+    /// Whether the replica goes by the partition's clock.
+    pub fn watches_clock(&self) -> bool {
+        let state = &self.raft.log().progress.state;
+        state.has_endings() || state.offset.ahead_ms > 0 || state.events.end_ms() < u64::MAX
+    }
+
+    /// Until when this leader may sleep; none if it may not.
+    pub fn may_sleep_until(&self, turn: &Turn<'_, R>) -> Option<Time> {
+        let mut members = self.raft.configuration().members.iter();
+        let are_heard = members
+            .all(|it| it.replica == self.raft.id || self.raft.is_heard(it.replica, turn.now));
+        if !are_heard || !self.is_at_rest(turn) || !self.is_idle() {
+            return None;
+        }
+        if !self.watches_clock() {
+            return Some(Time::NEVER);
+        }
+        let (state, now_ms) = (&self.raft.log().progress.state, self.raft.stamp(turn)?.clock_ms);
+        let expiry_ms = if state.has_endings() { self.expiry.next_ms() } else { u64::MAX };
+        let left =
+            Duration::from_millis(expiry_ms.min(state.events.end_ms()).saturating_sub(now_ms));
+        let left = left.min(self.raft.next_stamp_in(turn));
+        (left >= SLEEP_MIN).then(|| turn.now + left.min(Duration::from_secs(3600)))
+    }
+
+    /// This leader falls asleep. Its followers count as alive until it wakes.
+    pub fn sleep_as_leader(&mut self) {
+        let alive = |_| Contact { silent_ticks: 0, until: Time::NEVER };
+        self.note_followers(alive, usize::MAX);
+    }
+
+    /// This leader wakes. A follower that has been `silent` for so many ticks does not count toward its quorum.
+    pub fn wake_as_leader(&mut self, contact: impl Fn(NodeId) -> Contact, silent: usize) {
+        self.raft.gate.note_awake();
+        self.note_followers(contact, silent);
+        (self.quiet.0, self.is_resting, self.is_stirred) = (0, false, true);
+    }
+
+    fn note_followers(&mut self, contact: impl Fn(NodeId) -> Contact, silent: usize) {
+        for index in 0..self.raft.configuration().members.len() {
+            let member = self.raft.configuration().members[index];
+            if member.replica == self.raft.id {
+                continue;
+            }
+            let Contact { silent_ticks, until } = contact(member.node);
+            self.raft.note_heard_until(member.replica, until);
+            if let Some(progress) = self.raft.raw.raft.mut_prs().get_mut(member.replica.get()) {
+                progress.recent_active = silent_ticks < silent;
+            }
+        }
+        self.raft.raw.raft.election_elapsed = 0;
+    }
+
+    /// This follower wakes. It votes and campaigns as if it had received each heartbeat of its leader's node.
+    pub fn wake_as_follower(&mut self, contact: Contact) {
+        self.raft.gate.note_awake();
+        self.leadership.promise_until(contact.until);
+        self.raft.raw.raft.election_elapsed = contact.silent_ticks;
+        self.is_stirred = true;
+    }
+}

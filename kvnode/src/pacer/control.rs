@@ -1,0 +1,217 @@
+//! The pacer's rule: background work may make one request in a hundred slower than the slowest usually are.
+//!
+//! The rate grows a little after each window in which fewer requests were slow, and falls by up to a half after each in
+//! which more were. What is usual is learnt while no background work runs, or only at the floor.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use super::latencies::Latencies;
+
+const MIB: f64 = 1024.0 * 1024.0;
+/// Bytes per second that background work always gets, so that a repair ends under any load.
+const FLOOR: f64 = 32.0 * MIB;
+/// The rate at which work begins beside clients, and above which it does not pile up credit that it has not used.
+const START: f64 = 64.0 * MIB;
+/// The share of requests that may be slow.
+const SLOW_SHARE: f64 = 0.01;
+/// What the rate gains in a window without slow requests.
+const GAIN: f64 = 0.05;
+/// A request is slow above the usual 99th percentile by this factor and by this time.
+const SLOWER_FACTOR: f64 = 1.25;
+const SLOWER_BY: Duration = Duration::from_millis(3);
+/// The usual 99th percentile is the median of those of so many periods, each of this length.
+const PERIODS: usize = 15;
+const PERIOD: Duration = Duration::from_secs(1);
+/// Clients count as present, and work as in progress, for this long after their last sign.
+const LINGER: Duration = Duration::from_secs(2);
+
+/// How many of some samples were slow.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Share {
+    pub slow: u32,
+    pub all: u32,
+}
+
+/// What clients have experienced since the last adjustment.
+#[derive(Debug, Default)]
+pub(super) struct Window {
+    /// Of writes, and of reads from the disk.
+    pub latencies: [Latencies; 2],
+    pub timers: Share,
+    pub has_clients: bool,
+}
+
+/// The rate, and what it follows from.
+#[derive(Debug, Default)]
+pub(super) struct Control {
+    /// Bytes per second; none until work begins.
+    rate: Option<f64>,
+    usual: [Usual; 2],
+    clients_until: Option<Instant>,
+    /// When all that was charged is paid off.
+    paid_at: Option<Instant>,
+    /// Bytes that were charged since the last adjustment, and when that was.
+    bytes: u64,
+    adjusted_at: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+struct Usual {
+    period: (Latencies, Duration),
+    p99s: VecDeque<Duration>,
+}
+
+impl Control {
+    /// Whether background work has run lately.
+    pub fn is_working(&self) -> bool {
+        self.rate.is_some()
+    }
+
+    /// The rate of background work in bytes per second; none if there are no clients.
+    pub fn limit(&self, now: Instant) -> Option<f64> {
+        self.clients_until.filter(|until| now < *until).map(|_| self.rate.unwrap_or(START))
+    }
+
+    /// Charges bytes, and returns the time until they are paid off.
+    pub fn charge(&mut self, bytes: u64, now: Instant) -> Duration {
+        self.rate.get_or_insert(START);
+        self.bytes = self.bytes.saturating_add(bytes);
+        let paid_at = self.limit(now).map_or(now, |rate| {
+            self.paid_at.unwrap_or(now).max(now) + Duration::from_secs_f64(bytes as f64 / rate)
+        });
+        self.paid_at = Some(paid_at);
+        paid_at - now
+    }
+
+    pub fn adjust(&mut self, window: &Window, now: Instant) {
+        let length = self.adjusted_at.replace(now).map_or(PERIOD, |at| now.duration_since(at));
+        let was_paced = self.limit(now).is_some();
+        if window.has_clients {
+            self.clients_until = Some(now + LINGER);
+        }
+        let used = std::mem::take(&mut self.bytes) as f64 / length.as_secs_f64().max(0.001);
+        let has_worked = used > 0.0 || self.paid_at.is_some_and(|at| now < at);
+        let signals = self.usual.iter_mut().zip(&window.latencies);
+        let mut slow = window.timers.ratio();
+        for (usual, latencies) in signals {
+            let share = Share { slow: latencies.above(usual.slow_above()), all: latencies.count() };
+            slow = slow.max(share.ratio());
+            if self.rate.is_none_or(|rate| rate <= FLOOR && was_paced) {
+                usual.learn(latencies, length);
+            }
+        }
+        if let Some(rate) = self.rate.as_mut().filter(|_| was_paced && has_worked) {
+            let factor = (1.0 + GAIN * (1.0 - slow / SLOW_SHARE)).max(0.5);
+            let is_unused = *rate > START.max(4.0 * used);
+            *rate = (*rate * if is_unused { factor.min(1.0) } else { factor }).max(FLOOR);
+        }
+        if self.paid_at.is_none_or(|at| at + LINGER <= now) {
+            self.rate = None;
+        }
+    }
+}
+
+impl Share {
+    fn ratio(self) -> f64 {
+        f64::from(self.slow) / f64::from(self.all.max(1))
+    }
+}
+
+impl Usual {
+    fn learn(&mut self, latencies: &Latencies, length: Duration) {
+        self.period.0.add(latencies);
+        self.period.1 += length;
+        if self.period.1 >= PERIOD
+            && let Some(p99) = std::mem::take(&mut self.period).0.p99()
+        {
+            self.p99s.truncate(PERIODS - 1);
+            self.p99s.push_front(p99);
+        }
+    }
+
+    fn slow_above(&self) -> Duration {
+        let mut p99s: Vec<Duration> = self.p99s.iter().copied().collect();
+        p99s.sort_unstable();
+        let usual = p99s.get(p99s.len() / 2).copied().unwrap_or_default();
+        usual.mul_f64(SLOWER_FACTOR).max(usual + SLOWER_BY)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::latencies::Recorder;
+    use super::*;
+
+    const WINDOW: Duration = Duration::from_millis(100);
+
+    /// A node whose background work takes all that it gets.
+    struct Node {
+        control: Control,
+        now: Instant,
+    }
+
+    impl Node {
+        /// After some seconds in which writes took so many milliseconds.
+        fn used_to(millis: u64) -> Self {
+            let mut node = Self { control: Control::default(), now: Instant::now() };
+            (0..50).for_each(|_| node.window(|_| millis));
+            node
+        }
+
+        fn window(&mut self, millis: impl Fn(u32) -> u64) {
+            let writes = Recorder::default();
+            (0..200).for_each(|number| writes.record(Duration::from_millis(millis(number))));
+            self.now += WINDOW;
+            let latencies = [writes.take(), Latencies::default()];
+            self.control
+                .adjust(&Window { latencies, has_clients: true, ..Window::default() }, self.now);
+        }
+
+        /// Works for so many windows, in which latency follows from the rate in MiB/s. Returns the last rate.
+        fn work(&mut self, windows: usize, millis: impl Fn(f64, u32) -> u64) -> f64 {
+            for _ in 0..windows {
+                let mut at = self.now;
+                while at < self.now + WINDOW {
+                    at += self.control.charge(1 << 20, at);
+                }
+                let rate = self.rate();
+                self.window(|number| millis(rate, number));
+            }
+            self.rate()
+        }
+
+        fn rate(&self) -> f64 {
+            self.control.limit(self.now).expect("there are clients") / MIB
+        }
+    }
+
+    #[test]
+    fn work_waits_only_while_there_are_clients() {
+        let mut node = Node::used_to(2);
+        assert_eq!(node.control.charge(64 << 20, node.now), Duration::from_secs(1));
+        assert_eq!(node.control.charge(1 << 30, node.now + LINGER), Duration::ZERO);
+    }
+
+    #[test]
+    fn the_rate_settles_where_clients_begin_to_notice() {
+        let mut node = Node::used_to(2);
+        let rate = node.work(200, |rate, number| if rate > 300.0 && number < 10 { 20 } else { 2 });
+        assert!((200.0..330.0).contains(&rate), "{rate}");
+    }
+
+    #[test]
+    fn it_backs_off_within_half_a_second_but_not_below_the_floor() {
+        let mut node = Node::used_to(2);
+        assert!(node.work(45, |_, _| 2) > 500.0);
+        assert!((node.work(5, |_, _| 50) - FLOOR / MIB).abs() < 0.01);
+        assert!((node.work(20, |_, _| 50) - FLOOR / MIB).abs() < 0.01);
+    }
+
+    #[test]
+    fn clients_that_are_slow_anyway_do_not_hold_it_back() {
+        assert!(Node::used_to(40).work(30, |_, _| 42) > 200.0);
+        // The same if they became so during the work.
+        assert!(Node::used_to(2).work(150, |_, _| 42) > 200.0);
+    }
+}

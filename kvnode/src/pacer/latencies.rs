@@ -1,0 +1,72 @@
+//! Histograms of latencies that any thread can add to without a lock.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+/// Each power of two of microseconds has so many buckets, up to a minute.
+const PER_OCTAVE: usize = 4;
+const BUCKETS: usize = 26 * PER_OCTAVE;
+
+/// Collects latencies.
+#[derive(Debug)]
+pub(super) struct Recorder([AtomicU32; BUCKETS]);
+
+/// The latencies of some time.
+#[derive(Clone, Debug)]
+pub(super) struct Latencies([u32; BUCKETS]);
+
+impl Default for Recorder {
+    fn default() -> Self {
+        Self(std::array::from_fn(|_| AtomicU32::new(0)))
+    }
+}
+
+impl Default for Latencies {
+    fn default() -> Self {
+        Self([0; BUCKETS])
+    }
+}
+
+impl Recorder {
+    pub fn record(&self, took: Duration) {
+        self.0[bucket_of(took)].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// What was recorded since the last call.
+    pub fn take(&self) -> Latencies {
+        Latencies(std::array::from_fn(|bucket| self.0[bucket].swap(0, Ordering::Relaxed)))
+    }
+}
+
+impl Latencies {
+    pub fn add(&mut self, other: &Self) {
+        self.0.iter_mut().zip(other.0).for_each(|(sum, count)| *sum = sum.saturating_add(count));
+    }
+
+    pub fn count(&self) -> u32 {
+        self.0.iter().fold(0, |sum, count| sum.saturating_add(*count))
+    }
+
+    /// How many are in the buckets above a latency.
+    pub fn above(&self, limit: Duration) -> u32 {
+        self.0[bucket_of(limit) + 1..].iter().fold(0, |sum, count| sum.saturating_add(*count))
+    }
+
+    /// The start of the bucket that has the 99th percentile.
+    pub fn p99(&self) -> Option<Duration> {
+        let (slowest, mut seen) = (self.count() / 100, 0_u32);
+        let bucket = self.0.iter().rposition(|count| {
+            seen = seen.saturating_add(*count);
+            seen > slowest
+        })?;
+        let (octave, step) = (bucket / PER_OCTAVE, bucket % PER_OCTAVE);
+        Some(Duration::from_micros((((PER_OCTAVE + step) << octave) / PER_OCTAVE) as u64))
+    }
+}
+
+fn bucket_of(took: Duration) -> usize {
+    let micros = usize::try_from(took.as_micros()).unwrap_or(usize::MAX);
+    let micros = micros.clamp(1, (1 << (BUCKETS / PER_OCTAVE)) - 1);
+    let octave = micros.ilog2() as usize;
+    octave * PER_OCTAVE + ((micros * PER_OCTAVE) >> octave) - PER_OCTAVE
+}

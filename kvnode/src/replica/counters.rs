@@ -1,0 +1,34 @@
+//! Counters of the requests that this node's replicas have served.
+
+use metrics::{Counter, counter};
+use placement::PartitionId;
+
+use crate::observability::log_once::LogOnce;
+
+/// What was served here, and how.
+#[derive(Clone, Debug)]
+pub(crate) struct ServedCounters {
+    pub(super) lease: Counter,
+    pub(super) round: Counter,
+    pub(super) stale: Counter,
+    pub(crate) follower: Counter,
+    pub(super) disk: Counter,
+    pub(crate) writes: Counter,
+    /// Those that the store could not serve.
+    pub(super) failures: LogOnce<PartitionId>,
+}
+
+impl Default for ServedCounters {
+    fn default() -> Self {
+        let served = |path: &'static str| counter!("ringkv_reads_total", "path" => path);
+        Self {
+            lease: served("lease"),
+            round: served("round"),
+            stale: served("stale"),
+            follower: served("follower"),
+            disk: counter!("ringkv_reads_from_disk_total"),
+            writes: counter!("ringkv_writes_total"),
+            failures: LogOnce::default(),
+        }
+    }
+}

@@ -1,0 +1,285 @@
+//! What a listing has read ahead in its partitions, kept from one page to the next.
+//!
+//! A page takes a key or two from each of thousands of partitions, and seeking costs far more than reading on. Rows are
+//! reused only while their partition has applied nothing since, so every page is as new as if it had been read afresh.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX};
+use kvcore::partition::{ClockOffset, Record, RecordHead};
+use kvcore::{Generation, LogIndex};
+use placement::PartitionId;
+use storage::{PageRequest, ReadPoint, StorageError};
+
+use crate::rpc::listing::{KeyRange, Listed};
+
+/// Longer records are read once it is clear that the page has them: there may be thousands of partitions.
+const SHORT_RECORD_BYTES: usize = 4 << 10;
+/// Records that are read of a partition at the least, since looking for the first one costs the most.
+const RECORDS_MIN: usize = 2;
+/// A cursor reads ahead up to so many records and bytes in all of its partitions together.
+const AHEAD_RECORDS_MAX: usize = 64 << 10;
+const AHEAD_BYTES_MAX: usize = 8 << 20;
+/// So many cursors are kept, for this long.
+const CURSORS_MAX: usize = 4;
+const KEPT_FOR: Duration = Duration::from_secs(5);
+
+/// A partition as it is when a page is read.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Part {
+    pub partition: PartitionId,
+    pub generation: Generation,
+    /// What it had applied before the read point was taken.
+    pub applied: LogIndex,
+    /// What time its leader's clock showed when the request came, and what time it is by its log.
+    pub clock_ms: u64,
+    pub logged_ms: u64,
+    pub offset: ClockOffset,
+}
+
+/// What was found at one point of the store.
+pub(super) enum Found {
+    Listed(Listed),
+    /// In these partitions something has expired that their logs do not know to be so yet.
+    Overdue(BTreeSet<PartitionId>),
+    TooLate,
+}
+
+/// A partition that cannot be read.
+pub(super) type Unreadable = (PartitionId, StorageError);
+
+/// The cursors of listings that may continue. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Cursors(Arc<Mutex<VecDeque<(Cursor, Instant)>>>);
+
+/// The rows after a key that have been read so far.
+#[derive(Debug)]
+pub(super) struct Cursor {
+    prefix: Bytes,
+    keys_only: bool,
+    after: Option<Bytes>,
+    rows: BTreeMap<Bytes, Row>,
+    /// In the order of the parts.
+    lanes: Vec<Lane>,
+}
+
+#[derive(Debug)]
+struct Row {
+    lane: usize,
+    /// None for an expired record at which a read has stopped.
+    head: Option<RecordHead>,
+    /// None if it is too long, or only keys are listed.
+    record: Option<Bytes>,
+    /// Whether its partition has more rows, which have not been read.
+    is_horizon: bool,
+}
+
+/// How far one partition has been read.
+#[derive(Debug)]
+struct Lane {
+    partition: PartitionId,
+    /// The state that its rows are of; none if they have to be read again.
+    read_at: Option<(Generation, LogIndex)>,
+    keys: VecDeque<Bytes>,
+    /// Records that the next read takes. It doubles while the partition does not change.
+    records: usize,
+}
+
+impl Cursors {
+    /// The cursor that has come closest to the start of a range, or a new one.
+    pub fn take(&self, parts: &[Part], range: &KeyRange) -> Cursor {
+        let partitions = || parts.iter().map(|part| part.partition);
+        let fits = |cursor: &Cursor| {
+            (&cursor.prefix, cursor.keys_only) == (&range.prefix, range.keys_only)
+                && cursor.after <= range.after
+                && cursor.lanes.iter().map(|lane| lane.partition).eq(partitions())
+        };
+        let mut kept = self.lock();
+        let fitting = kept.iter().enumerate().filter(|(_, (cursor, _))| fits(cursor));
+        let closest = fitting.max_by_key(|(_, (cursor, _))| &cursor.after).map(|(index, _)| index);
+        let lane = |partition| Lane { partition, read_at: None, keys: VecDeque::new(), records: 0 };
+        closest.and_then(|index| kept.remove(index)).map(|(cursor, _)| cursor).unwrap_or_else(
+            || Cursor {
+                prefix: range.prefix.clone(),
+                keys_only: range.keys_only,
+                after: None,
+                rows: BTreeMap::new(),
+                lanes: partitions().map(lane).collect(),
+            },
+        )
+    }
+
+    /// Keeps a cursor for the next page. A single partition is read afresh, so that its page is of one state.
+    pub fn keep(&self, cursor: Cursor) {
+        if cursor.lanes.len() > 1 {
+            let mut kept = self.lock();
+            kept.truncate(CURSORS_MAX - 1);
+            kept.push_front((cursor, Instant::now()));
+        }
+    }
+
+    /// Drops the cursors of listings that have not continued.
+    pub fn tidy(&self) {
+        self.lock().retain(|(_, since)| since.elapsed() < KEPT_FOR);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<(Cursor, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// What one page is read from.
+pub(super) struct Reading<'a> {
+    pub point: &'a ReadPoint,
+    pub parts: &'a [Part],
+    pub range: &'a KeyRange,
+    pub deadline: Instant,
+}
+
+impl Reading<'_> {
+    /// Another node asks for no more than these keys and bytes.
+    fn limits(&self) -> (usize, usize) {
+        let KeyRange { keys_max, bytes_max, .. } = *self.range;
+        (keys_max.min(PAGE_KEYS_MAX) as usize, bytes_max.min(PAGE_BYTES_MAX) as usize)
+    }
+}
+
+impl Cursor {
+    /// Whether an earlier page was read with it.
+    pub fn is_continued(&self) -> bool {
+        self.lanes.iter().any(|lane| lane.read_at.is_some())
+    }
+
+    /// Merges what the partitions have of a range.
+    pub fn read(&mut self, reading: &Reading<'_>) -> Result<Found, Unreadable> {
+        let Reading { point, parts, range, deadline } = *reading;
+        let (keys_max, bytes_max) = reading.limits();
+        self.skip_through(range.after.as_ref());
+        for (index, part) in parts.iter().enumerate() {
+            let lane = &mut self.lanes[index];
+            if lane.read_at != Some((part.generation, part.applied)) {
+                if Instant::now() >= deadline {
+                    return Ok(Found::TooLate);
+                }
+                lane.keys.drain(..).for_each(|key| drop(self.rows.remove(&key)));
+                lane.records = (2 * keys_max / parts.len()).max(RECORDS_MIN).min(keys_max.max(1));
+                self.fill(index, range.after.as_deref(), reading)?;
+            }
+        }
+        let (mut listed, mut bytes, mut overdue) = (Listed::default(), 0, BTreeSet::new());
+        let mut last = range.after.clone();
+        while listed.records.len() < keys_max && bytes < bytes_max {
+            let mut horizon = None;
+            for (key, row) in self.rows.range_mut::<Bytes, _>(after(last.as_ref())) {
+                let part = &parts[row.lane];
+                last = Some(key.clone());
+                if row.head.is_some_and(|head| !head.is_live(part.clock_ms.max(part.logged_ms))) {
+                    // The listing starts over once the log has the time, so the rest is not read.
+                    overdue.insert(part.partition);
+                    continue;
+                }
+                if let Some(record) = row.record(key, part, point, range.keys_only)? {
+                    bytes += key.len() + record.len();
+                    listed.records.push((key.clone(), part.offset.show_encoded(record)));
+                }
+                horizon = std::mem::take(&mut row.is_horizon).then_some(row.lane);
+                if horizon.is_some() || listed.records.len() >= keys_max || bytes >= bytes_max {
+                    break;
+                }
+            }
+            let Some(lane) = horizon else { break };
+            if Instant::now() >= deadline {
+                return Ok(Found::TooLate);
+            }
+            self.fill(lane, last.as_deref(), reading)?;
+        }
+        listed.more = self.rows.range::<Bytes, _>(after(last.as_ref())).next().is_some();
+        Ok(if overdue.is_empty() { Found::Listed(listed) } else { Found::Overdue(overdue) })
+    }
+
+    /// Forgets the rows that the listing has passed.
+    fn skip_through(&mut self, after: Option<&Bytes>) {
+        while let Some(first) = self.rows.first_entry().filter(|it| Some(it.key()) <= after) {
+            let row = first.remove();
+            let lane = &mut self.lanes[row.lane];
+            lane.keys.pop_front();
+            lane.read_at = lane.read_at.filter(|_| !row.is_horizon);
+        }
+        self.after = after.cloned();
+    }
+
+    /// Reads the next rows of a partition.
+    fn fill(
+        &mut self,
+        index: usize,
+        after: Option<&[u8]>,
+        reading: &Reading<'_>,
+    ) -> Result<(), Unreadable> {
+        let (lane, part, lanes) =
+            (&mut self.lanes[index], &reading.parts[index], reading.parts.len());
+        let (record_bytes_max, bytes_max) = match (self.keys_only, lanes) {
+            (true, _) => (0, AHEAD_BYTES_MAX / lanes),
+            (false, 1) => (usize::MAX, reading.limits().1),
+            (false, _) => (SHORT_RECORD_BYTES, AHEAD_BYTES_MAX / lanes),
+        };
+        let request = PageRequest {
+            prefix: &self.prefix,
+            after,
+            records_max: lane.records,
+            bytes_max,
+            record_bytes_max,
+            clock_ms: part.logged_ms,
+            deadline: reading.deadline,
+        };
+        let page = reading.point.page(part.partition, part.generation, request);
+        let page = page.map_err(|error| (part.partition, error))?;
+        let blank = || Row { lane: index, head: None, record: None, is_horizon: false };
+        for found in page.records {
+            lane.keys.push_back(found.key.clone());
+            self.rows
+                .insert(found.key, Row { head: Some(found.head), record: found.record, ..blank() });
+        }
+        if let Some(last) = page.last.filter(|_| page.more) {
+            if lane.keys.back() != Some(&last) {
+                lane.keys.push_back(last.clone());
+            }
+            self.rows.entry(last).or_insert_with(blank).is_horizon = true;
+        }
+        lane.read_at = Some((part.generation, part.applied));
+        lane.records =
+            (2 * lane.records).min(AHEAD_RECORDS_MAX / lanes).min(reading.limits().0).max(1);
+        Ok(())
+    }
+}
+
+impl Row {
+    /// What the page shows of it; nothing if it has expired, or was deleted just now.
+    fn record(
+        &self,
+        key: &[u8],
+        part: &Part,
+        point: &ReadPoint,
+        keys_only: bool,
+    ) -> Result<Option<Bytes>, Unreadable> {
+        let Some(RecordHead { version, expires_at_ms }) = self.head else { return Ok(None) };
+        match &self.record {
+            _ if keys_only => {
+                let record =
+                    Record { version, expires_at_ms, content_type: None, value: Bytes::new() };
+                Ok(Some(record.encode()))
+            }
+            Some(record) => Ok(Some(record.clone())),
+            None => {
+                point.get(part.partition, part.generation, key).map_err(|it| (part.partition, it))
+            }
+        }
+    }
+}
+
+fn after(key: Option<&Bytes>) -> (Bound<Bytes>, Bound<Bytes>) {
+    (key.cloned().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)
+}

@@ -1,0 +1,125 @@
+//! Adds the table files of received snapshots to the store.
+//!
+//! RocksDB stops all writes while an ingestion syncs its manifest. So snapshots that are complete at the same time share
+//! one ingestion.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use kvcore::{Generation, GroupId};
+use placement::PartitionId;
+use rocksdb::IngestExternalFileOptions;
+
+use super::super::database::Database;
+use super::super::error::StorageError;
+use super::super::fatal::store_failed;
+use super::super::keys::{self, Family};
+use super::install::InstallError;
+use super::partial;
+
+/// The synced files of one snapshot.
+#[derive(Debug)]
+pub(super) struct Ingestion {
+    pub partition: PartitionId,
+    pub generation: Generation,
+    pub directory: PathBuf,
+    pub files: Vec<PathBuf>,
+}
+
+/// The snapshots that wait for the next ingestion, each with whether another thread has ingested it.
+#[derive(Debug, Default)]
+pub(in super::super) struct Ingestions(Mutex<Vec<Arc<(Ingestion, AtomicBool)>>>);
+
+impl Ingestions {
+    #[cfg(test)]
+    pub fn waiting(&self) -> usize {
+        self.lock().len()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<Arc<(Ingestion, AtomicBool)>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Ingests a snapshot durably, together with all others that wait. After a failure, each of the others tries again.
+pub(super) fn ingest(database: &Database, ingestion: Ingestion) -> Result<(), InstallError> {
+    let (own, waiting) =
+        (Arc::new((ingestion, AtomicBool::new(false))), &database.inner.ingestions);
+    waiting.lock().push(Arc::clone(&own));
+    // A sweep of a generation comes before this, and then its directory is gone, or after.
+    let held = database.incoming_lock();
+    if own.1.load(Ordering::Acquire) {
+        return Ok(());
+    }
+    let others = std::mem::take(&mut *waiting.lock());
+    check(database, &own.0)?;
+    let mut shared = vec![own];
+    for other in others {
+        let is_new = shared.iter().all(|it| it.0.partition != other.0.partition);
+        if is_new && check(database, &other.0).is_ok() {
+            shared.push(other);
+        }
+    }
+    let files: Vec<&PathBuf> = shared.iter().flat_map(|it| &it.0.files).collect();
+    if !files.is_empty() {
+        add_files(database, files)?;
+        // Immediately: nothing else would show that the manifest has lost these files.
+        database.mark_manifest(&held);
+    }
+    shared.iter().for_each(|it| it.1.store(true, Ordering::Release));
+    Ok(())
+}
+
+fn check(database: &Database, ingestion: &Ingestion) -> Result<(), InstallError> {
+    if !partial::is_there(&ingestion.directory) {
+        return Err(InstallError::Failed);
+    }
+    // Also guards against a second installer of the same generation.
+    refuse_used_generation(database, ingestion.partition, ingestion.generation)
+}
+
+fn add_files(database: &Database, files: Vec<&PathBuf>) -> Result<(), StorageError> {
+    let mut options = IngestExternalFileOptions::default();
+    // The files were synced when they were finished; they are linked, not copied, and the
+    // manifest that names them is synced before this returns.
+    options.set_move_files(true);
+    // Nobody reads the generation at an earlier point: it is used for the first time. Asking for
+    // consistency with such readers would give the records a sequence number while any digest
+    // is being computed, and RocksDB rewrites each file of the lowest level that has one.
+    options.set_snapshot_consistency(false);
+    options.set_allow_global_seqno(true);
+    options.set_allow_blocking_flush(true);
+    let ingested = database.inner.db.ingest_external_file_cf_opts(
+        database.family(Family::Data),
+        &options,
+        files,
+    );
+    ingested.map_err(StorageError::engine("ingesting table files")).inspect_err(|error| {
+        // Before the mark passes the record, which the next start has to take back.
+        if error.is_of_a_manifest_sync() {
+            store_failed(error);
+        }
+    })
+}
+
+pub(super) fn refuse_used_generation(
+    database: &Database,
+    partition: PartitionId,
+    generation: Generation,
+) -> Result<(), InstallError> {
+    let in_use = InstallError::GenerationInUse { partition, generation };
+    let point = database.read_point();
+    let replica = point.replica(GroupId::of_partition(partition))?;
+    if replica.is_some_and(|(record, _)| record.generation == generation) {
+        return Err(in_use);
+    }
+    for generation in [generation, generation.system()] {
+        let iterator = point.scan_briefly(keys::data_range(partition, generation));
+        if iterator.valid() {
+            return Err(in_use);
+        }
+        iterator.status().map_err(StorageError::engine("inspecting a generation"))?;
+    }
+    Ok(())
+}

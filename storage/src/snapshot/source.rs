@@ -1,0 +1,317 @@
+//! The snapshots that this node offers, and the reads of their chunks.
+
+use std::collections::{BTreeMap, HashMap};
+use std::ops::{ControlFlow, Range};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use kvcore::snapshot::{BuiltSnapshot, SnapshotManifest};
+use kvcore::{Generation, GroupId, SnapshotId, codec};
+use placement::{NodeId, PartitionId};
+use thiserror::Error;
+
+use super::super::census::CountedReplica;
+use super::super::codec as stored;
+use super::super::database::Database;
+use super::super::error::StorageError;
+use super::super::keys::{self, DATA_PREFIX_BYTES, Family};
+use super::super::options;
+use super::super::read_point::ReadPoint;
+use super::chunk::{ChunkWriter, Section, Total, checksum_of};
+
+/// Requests can overtake each other by so many chunks. The chunks in between are read too, and kept until they are requested.
+const AHEAD_MAX: usize = 4;
+/// IDs that one sync reserves.
+const IDS_RESERVED: u64 = 1024;
+
+/// Why there is no snapshot.
+#[derive(Debug, Error)]
+pub enum BuildError {
+    /// Group 0's state travels in its Raft snapshot; only partitions have chunks.
+    #[error("the membership service has no snapshot chunks")]
+    NotAPartition,
+    /// No replica of the group is on this node.
+    #[error("this node holds no replica of group {0}")]
+    NoReplica(GroupId),
+    /// The caller stopped it.
+    #[error("the snapshot was abandoned")]
+    Stopped,
+    /// The store failed.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+}
+
+/// Why there is no such chunk.
+#[derive(Debug, Error)]
+pub enum ChunkError {
+    /// The snapshot was dropped, or never was here: the receiver starts over with another.
+    #[error("snapshot {0} not found on this node")]
+    NoSnapshot(SnapshotId),
+    /// The snapshot has fewer chunks, or those before it have not been requested.
+    #[error("snapshot {id} has no chunk {number}")]
+    NoChunk {
+        /// The snapshot.
+        id: SnapshotId,
+        /// The requested chunk.
+        number: u32,
+    },
+    /// The replica's data cannot be read.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+}
+
+/// A chunk and its position.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlacedChunk {
+    /// The chunk.
+    pub bytes: Bytes,
+    /// Bytes of the snapshot's chunks up to the end of this one.
+    pub end: u64,
+    /// Whether none follows it.
+    pub last: bool,
+}
+
+/// The snapshots on offer. Clones share them; they keep the store open.
+#[derive(Clone, Debug)]
+pub struct Snapshots {
+    database: Database,
+    open: Arc<Mutex<HashMap<SnapshotId, Arc<Mutex<Source>>>>>,
+    reserved: Arc<Mutex<Range<u64>>>,
+}
+
+/// One snapshot.
+#[derive(Debug)]
+struct Source {
+    id: SnapshotId,
+    point: ReadPoint,
+    partition: PartitionId,
+    generation: Generation,
+    chunk_bytes: usize,
+    is_streamed: bool,
+    /// Where each chunk starts, up to the first one that has never been read.
+    starts: Vec<Start>,
+    /// Chunks that were read before they were requested.
+    ahead: BTreeMap<usize, Bytes>,
+}
+
+#[derive(Clone, Debug)]
+struct Start {
+    section: Section,
+    /// The first stored key; none at the start of a section.
+    key: Option<Vec<u8>>,
+    /// Bytes of the chunks before.
+    offset: u64,
+}
+
+impl Snapshots {
+    /// No snapshot is on offer yet. A store has one of these, or IDs would be wasted.
+    #[must_use]
+    pub fn new(database: Database) -> Self {
+        Self { database, open: Arc::default(), reserved: Arc::default() }
+    }
+
+    /// Offers a partition's current state as a streamed snapshot. Reads no record.
+    ///
+    /// # Errors
+    /// [`BuildError`].
+    pub fn open(&self, group: GroupId, node: NodeId) -> Result<BuiltSnapshot, BuildError> {
+        let (source, mut built) = self.source(group, node, true)?;
+        let (partition, generation) = (source.partition, source.generation);
+        let replica =
+            CountedReplica { partition, generation, version: built.manifest.state.version };
+        built.manifest.bytes = self.database.estimated_bytes(&replica);
+        lock(&self.open).insert(source.id, Arc::new(Mutex::new(source)));
+        Ok(built)
+    }
+
+    /// Offers a partition's current state to receivers below feature level 10, which need its size and checksum first.
+    /// Reads all of it. `pace` is called with the bytes of each chunk; it may wait, and may stop the read.
+    ///
+    /// # Errors
+    /// [`BuildError`].
+    pub fn measure(
+        &self,
+        group: GroupId,
+        node: NodeId,
+        pace: &mut dyn FnMut(usize) -> ControlFlow<()>,
+    ) -> Result<BuiltSnapshot, BuildError> {
+        let (mut source, mut built) = self.source(group, node, false)?;
+        let mut total = Total::default();
+        source.starts[0] = source.skip_empty(source.starts[0].clone())?;
+        while let section @ (Section::Records | Section::System) = source.next_section() {
+            let chunk = source.read(source.starts.len() - 1)?;
+            total.add(checksum_of(&chunk), chunk.len());
+            built.manifest.system_chunks += u32::from(section == Section::System);
+            if pace(chunk.len()).is_break() {
+                return Err(BuildError::Stopped);
+            }
+        }
+        let manifest = &mut built.manifest;
+        (manifest.chunks, manifest.bytes) = (total.chunks, total.bytes);
+        manifest.checksum = total.checksum();
+        lock(&self.open).insert(source.id, Arc::new(Mutex::new(source)));
+        Ok(built)
+    }
+
+    /// Reads a chunk; the same bytes each time. May wait for the disk.
+    ///
+    /// # Errors
+    /// [`ChunkError`].
+    pub fn chunk(&self, id: SnapshotId, number: u32) -> Result<PlacedChunk, ChunkError> {
+        let source = lock(&self.open).get(&id).cloned().ok_or(ChunkError::NoSnapshot(id))?;
+        lock(&source).chunk(number)
+    }
+
+    /// Drops a snapshot, if it is on offer.
+    pub fn discard(&self, id: SnapshotId) {
+        let source = lock(&self.open).remove(&id);
+        // After the lock, because RocksDB takes its own.
+        drop(source);
+    }
+
+    fn source(
+        &self,
+        group: GroupId,
+        node: NodeId,
+        is_streamed: bool,
+    ) -> Result<(Source, BuiltSnapshot), BuildError> {
+        let partition = group.partition().ok_or(BuildError::NotAPartition)?;
+        let point = self.database.read_point();
+        let (record, progress) = point.replica(group)?.ok_or(BuildError::NoReplica(group))?;
+        let id = self.next_id()?;
+        let source = Source {
+            id,
+            point,
+            partition,
+            generation: record.generation,
+            chunk_bytes: self.database.settings().snapshot_chunk_bytes,
+            is_streamed,
+            starts: vec![Start { section: Section::Records, key: None, offset: 0 }],
+            ahead: BTreeMap::new(),
+        };
+        let manifest = SnapshotManifest {
+            id,
+            source: node,
+            configuration: record.configuration,
+            state: progress.state,
+            chunks: 0,
+            bytes: 0,
+            checksum: 0,
+            system_chunks: 0,
+            tenures: record.tenures,
+            is_streamed,
+        };
+        Ok((source, BuiltSnapshot { position: progress.applied, manifest }))
+    }
+
+    /// An ID that this node has never used, even before a crash.
+    fn next_id(&self) -> Result<SnapshotId, StorageError> {
+        let mut reserved = lock(&self.reserved);
+        if let Some(id) = reserved.next() {
+            return Ok(SnapshotId(id));
+        }
+        let (db, meta) = (&self.database.inner.db, self.database.family(Family::Meta));
+        let last = db
+            .get_pinned_cf(meta, keys::SNAPSHOT_ID)
+            .map_err(StorageError::engine("reading the last snapshot id"))?;
+        let last: SnapshotId = match last {
+            Some(bytes) => stored::decode(keys::SNAPSHOT_ID, &bytes)?,
+            None => SnapshotId(0),
+        };
+        let highest = SnapshotId(last.get() + IDS_RESERVED);
+        db.put_cf_opt(meta, keys::SNAPSHOT_ID, codec::encode(&highest), &options::write_durably())
+            .map_err(StorageError::engine("storing a snapshot id"))?;
+        *reserved = last.get() + 2..highest.get() + 1;
+        Ok(SnapshotId(last.get() + 1))
+    }
+}
+
+impl Source {
+    fn chunk(&mut self, number: u32) -> Result<PlacedChunk, ChunkError> {
+        let (id, index) = (self.id, number as usize);
+        if index >= self.starts.len() + AHEAD_MAX {
+            return Err(ChunkError::NoChunk { id, number });
+        }
+        while self.starts.len() <= index && self.next_section() != Section::End {
+            let before = self.starts.len() - 1;
+            let chunk = self.read(before)?;
+            self.ahead.insert(before, chunk);
+            if self.ahead.len() > AHEAD_MAX {
+                self.ahead.pop_first();
+            }
+        }
+        if self.starts.get(index).is_none_or(|start| start.section == Section::End) {
+            // A receiver requests a few chunks before it sees that the stream has ended.
+            let (bytes, end) = (ChunkWriter::new(id, number, 0).finish(), self.next_start().offset);
+            let beyond = PlacedChunk { bytes, end, last: true };
+            return self.is_streamed.then_some(beyond).ok_or(ChunkError::NoChunk { id, number });
+        }
+        let bytes = match self.ahead.remove(&index) {
+            Some(bytes) => bytes,
+            None => self.read(index)?,
+        };
+        let next = &self.starts[index + 1];
+        Ok(PlacedChunk { bytes, end: next.offset, last: next.section == Section::End })
+    }
+
+    fn next_start(&self) -> &Start {
+        self.starts.last().expect("the first chunk has a start")
+    }
+
+    fn next_section(&self) -> Section {
+        self.next_start().section
+    }
+
+    /// Reads a chunk whose start is known, and notes the start of the next one.
+    fn read(&mut self, index: usize) -> Result<Bytes, StorageError> {
+        let start = &self.starts[index];
+        let number = u32::try_from(index).expect("receivers count chunks in 32 bits");
+        let mut chunk = ChunkWriter::new(self.id, number, self.chunk_bytes);
+        let range = self.rest_of_section(start);
+        let end = range.to.clone();
+        let mut rows = self.point.scan_briefly(range);
+        while chunk.len() < self.chunk_bytes
+            && let Some((key, row)) = rows.item()
+        {
+            chunk.add(&key[DATA_PREFIX_BYTES..], row);
+            rows.next();
+        }
+        self.point.check_end(&rows, "reading a partition")?;
+        let (section, key) = match chunk.len() {
+            0 => (start.section.next(), None),
+            _ => (start.section, Some(rows.key().map_or(end, <[u8]>::to_vec))),
+        };
+        drop(rows);
+        let bytes = chunk.finish();
+        if index + 1 == self.starts.len() {
+            let next = Start { section, key, offset: start.offset + bytes.len() as u64 };
+            self.starts.push(if self.is_streamed { next } else { self.skip_empty(next)? });
+        }
+        Ok(bytes)
+    }
+
+    /// The next start at which there is a row: a measured snapshot has no empty chunks.
+    fn skip_empty(&self, mut start: Start) -> Result<Start, StorageError> {
+        while start.section != Section::End {
+            let rows = self.point.scan_briefly(self.rest_of_section(&start));
+            if rows.valid() {
+                break;
+            }
+            self.point.check_end(&rows, "reading a partition")?;
+            start = Start { section: start.section.next(), key: None, ..start };
+        }
+        Ok(start)
+    }
+
+    fn rest_of_section(&self, start: &Start) -> keys::KeyRange {
+        let mut range = keys::data_range(self.partition, start.section.of(self.generation));
+        if let Some(key) = &start.key {
+            range.from.clone_from(key);
+        }
+        range
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
