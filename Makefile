@@ -17,7 +17,7 @@ CHECK := $(PROFILE) --workspace $(FAULTS) --locked --config scripts/check.toml
 DIR ?= ringkv-dev
 
 .PHONY: all run test check setup build programs fmt-check clippy deny unit processes clients alerts docs dist audit
-.PHONY: one-unit one-process long-runs cuts soak model mutants mutants-check schemathesis chaos bench capacity clean
+.PHONY: one-unit one-process long-runs cuts soak model mutants mutants-check schemathesis chaos bench capacity fleet clean
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
 
@@ -147,6 +147,13 @@ bench: setup
 capacity: setup
 	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --bin capacity --locked
 	@TMPDIR="$${TMPDIR:-/var/tmp}" "$(CARGO_TARGET_DIR)/release/capacity" $(CAPACITY)
+
+## make fleet: run 120 nodes on this machine through a join and the loss of a zone. It needs 20 GiB of memory;
+## FLEET=--help lists the options.
+fleet: long-runs
+	@# Two cores need the newest feature level for so many nodes.
+	@KVNODE="$(CARGO_TARGET_DIR)/release/kvnode-faults" TMPDIR="$${TMPDIR:-/var/tmp}" \
+	  "$(CARGO_TARGET_DIR)/release/fleet" $(FLEET)
 
 clean:
 	rm -rf "$(DIR)"

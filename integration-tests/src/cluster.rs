@@ -31,6 +31,8 @@ use crate::wire::{Exchange, Request, Wire};
 pub const READY_DEADLINE: Duration = Duration::from_secs(30);
 /// Time for one small question to a node.
 const QUESTION: Duration = Duration::from_secs(2);
+/// A node is given so many seeds at most.
+const SEEDS_MAX: usize = 16;
 /// Lines of each log that are shown when a test fails.
 const TAIL_LINES: usize = 12;
 
@@ -113,7 +115,7 @@ impl Cluster {
         let peers: Vec<String> = nodes.iter().map(Node::peer_address).collect();
         for (index, node) in nodes.iter_mut().enumerate() {
             let others = peers.iter().enumerate().filter(|(other, _)| *other != index);
-            let seeds: Vec<&str> = others.map(|(_, peer)| peer.as_str()).collect();
+            let seeds: Vec<&str> = others.map(|(_, peer)| peer.as_str()).take(SEEDS_MAX).collect();
             let mut arguments = Vec::new();
             if !seeds.is_empty() {
                 arguments.extend(["--seeds".to_owned(), seeds.join(",")]);
@@ -170,7 +172,8 @@ impl Cluster {
         let index = self.nodes.len();
         let name = format!("n{}", index + 1);
         let mut node = Node::new(&root, name, zone.to_owned(), self.program.clone())?;
-        let seeds: Vec<String> = self.nodes.iter().map(Node::peer_address).collect();
+        let seeds: Vec<String> =
+            self.nodes.iter().map(Node::peer_address).take(SEEDS_MAX).collect();
         node.set_arguments(self.arguments_with(&seeds));
         node.set_own_arguments(own);
         if let Some(shim) = &self.preload {

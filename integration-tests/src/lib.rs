@@ -19,6 +19,7 @@ pub mod cluster;
 mod command;
 pub mod counter;
 pub mod cutover;
+pub mod fleet;
 pub mod growth;
 pub mod history;
 pub mod hot_keys;

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use anyhow::bail;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// Pause between the first looks at a condition. Later it is a twentieth of the wait so far: looks take processor time from
@@ -42,6 +43,19 @@ pub async fn wait_for<T>(
 /// Lets a fault last. Time is the stimulus here: nothing is expected to have happened afterwards.
 pub async fn hold(duration: Duration) {
     sleep(duration).await;
+}
+
+/// Runs until SIGINT or SIGTERM. The run is dropped then, which kills its nodes and removes their data.
+pub async fn until_interrupted(
+    run: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    tokio::select! {
+        ended = run => ended,
+        _ = interrupt.recv() => bail!("interrupted"),
+        _ = terminate.recv() => bail!("terminated"),
+    }
 }
 
 #[cfg(test)]

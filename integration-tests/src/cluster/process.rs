@@ -312,6 +312,16 @@ impl Node {
         Ok(kibibytes * 1024)
     }
 
+    /// The CPU time that it has used since it was last started.
+    pub fn cpu_time(&self) -> anyhow::Result<Duration> {
+        let pid = self.pid().with_context(|| format!("{} does not run", self.name))?;
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+        let (_, fields) = stat.rsplit_once(") ").context("no process state")?;
+        // The fields utime and stime, in hundredths of a second.
+        let ticks = fields.split(' ').skip(11).take(2).map(str::parse::<u64>);
+        Ok(Duration::from_millis(10 * ticks.sum::<Result<u64, _>>()?))
+    }
+
     /// What it printed since it was first started.
     pub fn log(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.log_path).unwrap_or_default()).into_owned()

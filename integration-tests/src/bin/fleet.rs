@@ -1,0 +1,10 @@
+//! 120 real nodes grow to 121, lose a zone and get it back: `fleet --nodes 120 --partitions 4096`.
+
+use clap::Parser;
+use integration_tests::fleet::{Options, run};
+use integration_tests::wait::until_interrupted;
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    until_interrupted(Box::pin(run(&Options::parse()))).await
+}

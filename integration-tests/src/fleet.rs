@@ -1,0 +1,213 @@
+//! A cluster of the largest supported size, as processes on one machine: it grows by a node, loses a zone and gets it
+//! back. The clients of [hot keys](crate::hot_keys) run under the linearizability checker meanwhile.
+//!
+//! No time makes the run fail. A lost write, a history that is not linearizable, or a node that exits does.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use kvapi::plans::{PlanPhase, PlanRecord};
+use kvapi::{Client, ClientOptions, GetOptions, InitRequest, PutOptions};
+use placement::PartitionId;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use tokio::task::JoinSet;
+
+use crate::checker;
+use crate::cluster::{Cluster, ClusterOptions, Node};
+use crate::growth::{begin, order};
+use crate::history::RunClock;
+use crate::hot_keys::{HotClient, Protocol, Shared};
+use crate::measure::key_in;
+use crate::plans::{wait_check, wait_plan};
+use crate::wait::{hold, wait_for};
+
+const STAGE_TIMEOUT: Duration = Duration::from_secs(900);
+/// Clients under the linearizability checker, and the time between their bursts.
+const CHECKED_CLIENTS: u32 = 4;
+const CHECKED_PACE: Duration = Duration::from_millis(500);
+/// Requests in flight while every partition is written or read.
+const WORKERS: usize = 64;
+const VALUE_BYTES: usize = 16 << 10;
+const LOST_ZONE: &str = "z3";
+const IDLE: Duration = Duration::from_secs(15);
+
+/// Starts many nodes in three zones, joins one more, kills a zone and starts it again.
+///
+/// The data goes to TMPDIR. The variables KVNODE and KVCTL name other binaries than those beside this one.
+#[derive(Clone, Debug, clap::Parser)]
+pub struct Options {
+    /// Number of nodes before the join.
+    #[arg(long, default_value_t = 120)]
+    pub nodes: usize,
+    /// Number of partitions.
+    #[arg(long, default_value_t = 4096)]
+    pub partitions: u32,
+    /// Election timeout in seconds. The default suits two cores.
+    #[arg(long, default_value_t = 12)]
+    pub election_timeout: u64,
+}
+
+/// Runs all stages and prints the results of each when it ends.
+pub async fn run(options: &Options) -> anyhow::Result<()> {
+    let mut stages = Stages { began: Instant::now(), cpu: Vec::new(), checked: Arc::default() };
+    let mut cluster = start(options).await?;
+    stages.end("all nodes are ready", &cluster);
+    let client = cluster.routing_client(STAGE_TIMEOUT).await?;
+    write_everywhere(&client, options.partitions, "first").await?;
+    stages.end("every partition is written", &cluster);
+    hold(Duration::from_secs(2 * options.election_timeout)).await;
+    stages.end("settling", &cluster);
+    hold(IDLE).await;
+    stages.end("idle", &cluster);
+
+    let (clock, mut checked) = (RunClock::start(), JoinSet::new());
+    for number in 0..CHECKED_CLIENTS {
+        let (random, shared) =
+            (SmallRng::seed_from_u64(number.into()), Arc::clone(&stages.checked));
+        let client = HotClient::new(number, &cluster.addresses(), Protocol::Http, random, shared);
+        checked.spawn(client.run(CHECKED_PACE, clock));
+    }
+    grow(&mut cluster, &mut stages).await?;
+
+    let lost = || cluster.nodes().iter().filter(|node| node.zone == LOST_ZONE);
+    lost().try_for_each(Node::kill)?;
+    write_everywhere(&client, options.partitions, "second").await?;
+    stages.end("a zone is killed, and every partition is written again", &cluster);
+    lost().try_for_each(Node::start)?;
+    wait_ready(&cluster).await?;
+    stages.end("the zone is ready again", &cluster);
+    wait_check(&cluster, STAGE_TIMEOUT).await?;
+    stages.end("`kvctl check` passes", &cluster);
+
+    stages.checked.stop.store(true, Ordering::Relaxed);
+    for stem in ["first", "second"] {
+        read_everywhere(&client, options.partitions, stem).await?;
+    }
+    stages.end("every key is read back", &cluster);
+    let histories = checked.join_all().await.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
+    println!("linearizable: {:?}", checker::check(&histories.concat(), cluster.directory())?);
+    cluster.finish()
+}
+
+async fn start(options: &Options) -> anyhow::Result<Cluster> {
+    let &Options { nodes, partitions, election_timeout } = options;
+    let arguments = vec!["--nodes-per-machine".to_owned(), nodes.to_string()];
+    let shape = ClusterOptions { nodes, partitions, arguments, ..Default::default() };
+    let cluster = Cluster::start_unfounded(shape).await?;
+    let mut request = InitRequest::new(cluster.nodes().iter().map(Node::peer_address).collect());
+    request.partitions = partitions;
+    request.election_timeout_ms = Some(election_timeout * 1000);
+    let patient = ClientOptions { deadline: STAGE_TIMEOUT, ..Default::default() };
+    Client::new(cluster.client().endpoints(), patient)
+        .init(&request)
+        .await
+        .context("cannot initialise the cluster")?;
+    wait_ready(&cluster).await?;
+    Ok(cluster)
+}
+
+async fn wait_ready(cluster: &Cluster) -> anyhow::Result<()> {
+    for (index, node) in cluster.nodes().iter().enumerate() {
+        let is_ready =
+            async || cluster.ask(index, "/readyz").await.map_err(|error| format!("{error:#}"));
+        wait_for(&format!("{} to be ready", node.name), STAGE_TIMEOUT, is_ready).await?;
+    }
+    Ok(())
+}
+
+async fn grow(cluster: &mut Cluster, stages: &mut Stages) -> anyhow::Result<()> {
+    let spare = cluster.add_spare("z1").await?;
+    stages.end("a spare has registered", cluster);
+    let name = cluster.node(spare).name.as_str();
+    begin(cluster, &[vec!["plan", "clear"], vec!["join", name], vec!["plan", "apply", "--yes"]], 0)
+        .await?;
+    let is_over = |plan: &PlanRecord| plan.is_serving() || plan.reason.is_some();
+    let plan = wait_plan(cluster, "the new node to serve", 0, STAGE_TIMEOUT, is_over).await?;
+    ensure!(plan.reason.is_none(), "the join was aborted: {:?}", plan.reason);
+    stages.end("the new node serves", cluster);
+    let (moves, replicas, nodes) =
+        (plan.moves.len(), 3 * cluster.partitions(), cluster.nodes().len());
+    println!(
+        "{moves} of {replicas} replicas have moved: {:.3}%, beside 1/{nodes} = {:.3}%",
+        100.0 * moves as f64 / f64::from(replicas),
+        100.0 / nodes as f64
+    );
+    order(cluster, &["migrate", "end-grace", "--yes"]).await?;
+    let is_finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
+    wait_plan(cluster, "the plan to finish", 0, STAGE_TIMEOUT, is_finished).await?;
+    stages.end("the old replicas are deleted", cluster);
+    Ok(())
+}
+
+/// A key of each partition, with a value that follows from it.
+fn records(partitions: u32, stem: &str) -> impl Iterator<Item = (String, Vec<u8>)> {
+    (0..partitions).map(move |number| {
+        let key = key_in(PartitionId::new(number), partitions, stem);
+        let value = key.bytes().cycle().take(VALUE_BYTES).collect();
+        (key, value)
+    })
+}
+
+async fn write_everywhere(client: &Client, partitions: u32, stem: &str) -> anyhow::Result<()> {
+    let write = async |(key, value): (String, Vec<u8>)| {
+        // A write with an unknown outcome can be repeated, because each key has only one value.
+        let put = async || {
+            client
+                .put(key.as_bytes(), value.clone().into(), &PutOptions::default())
+                .await
+                .map_err(|error| error.to_string())
+        };
+        wait_for(&format!("a write of {key}"), STAGE_TIMEOUT, put).await.map(drop)
+    };
+    stream::iter(records(partitions, stem)).map(write).buffer_unordered(WORKERS).try_collect().await
+}
+
+async fn read_everywhere(client: &Client, partitions: u32, stem: &str) -> anyhow::Result<()> {
+    let read = async |(key, value): (String, Vec<u8>)| {
+        let found = client.get(key.as_bytes(), GetOptions::default()).await?.into_value();
+        ensure!(found.is_some_and(|found| found.bytes == value), "{key} is missing or wrong");
+        Ok(())
+    };
+    stream::iter(records(partitions, stem)).map(read).buffer_unordered(WORKERS).try_collect().await
+}
+
+/// Prints what each stage has taken.
+struct Stages {
+    began: Instant,
+    /// The CPU time of each node when the stage began.
+    cpu: Vec<Duration>,
+    checked: Arc<Shared>,
+}
+
+impl Stages {
+    fn end(&mut self, what: &str, cluster: &Cluster) {
+        let took = std::mem::replace(&mut self.began, Instant::now()).elapsed();
+        self.cpu.resize(cluster.nodes().len(), Duration::ZERO);
+        let (mut percents, mut mebibytes) = (Vec::new(), Vec::new());
+        for (node, before) in cluster.nodes().iter().zip(&mut self.cpu) {
+            let now = node.cpu_time().unwrap_or_default();
+            if let Ok(resident) = node.resident_bytes() {
+                percents
+                    .push(100.0 * now.saturating_sub(*before).as_secs_f64() / took.as_secs_f64());
+                mebibytes.push((resident >> 20) as f64);
+            }
+            *before = now;
+        }
+        let [(cpu, cpu_max), (memory, memory_max)] = [percents, mebibytes].map(|values| {
+            (
+                values.iter().sum::<f64>() / values.len() as f64,
+                values.into_iter().fold(0.0, f64::max),
+            )
+        });
+        let [operations, unknown] =
+            [&self.checked.operations, &self.checked.unknown].map(|it| it.load(Ordering::Relaxed));
+        println!(
+            "{what}: {took:.1?}; per node {cpu:.2}% of a core (at most {cpu_max:.2}), {memory:.0} MiB (at most \
+             {memory_max:.0}); {operations} checked operations so far, {unknown} with an unknown outcome"
+        );
+    }
+}
