@@ -50,7 +50,7 @@ def test_a_value_comes_back_as_it_was_stored(client: Client) -> None:
 def test_of_two_writers_with_one_version_the_second_is_told_the_new_one(client: Client) -> None:
     first = client.put("shared", "1", if_absent=True)
     second = client.put("shared", "2", if_version=first)
-    with pytest.raises(ConditionFailedError, match="read it again") as caught:
+    with pytest.raises(ConditionFailedError, match="nothing was written") as caught:
         client.put("shared", "3", if_version=first)
     assert caught.value.version == second
     with pytest.raises(ConditionFailedError):

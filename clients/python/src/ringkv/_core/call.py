@@ -103,7 +103,7 @@ def refusal(problem: Problem) -> RingkvError:
     if code == "no-answer":
         detail = f"no node responded in time: {detail}"
     if code == "precondition-failed":
-        message = f"{detail}; read it again before you decide what to write"
+        message = f"{detail}; the condition failed, so nothing was written"
         return ConditionFailedError(message, version=problem.version, operation=problem.operation)
     if code in ("unauthenticated", "forbidden"):
         return AccessError(f"{detail}; `kvctl token ls` lists each token's permissions", code=code)
