@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use loadgen::{Intensity, Kind, Schedule};
 use rustix::process::{Pid, Signal};
-use serde_json::Value;
 
 use crate::cluster::Cluster;
 use crate::machine::Usage;
@@ -24,39 +23,12 @@ const SHARES_OF_PEAK: [f64; 2] = [0.2, 0.4];
 const SLOT: Duration = Duration::from_millis(500);
 /// The longest load.
 const LOAD_MAX: Duration = Duration::from_secs(1800);
-/// Pause between two looks at the state of a plan.
-const LOOK: Duration = Duration::from_millis(100);
 /// The nodes that join, each in a zone of its own, and the one that is killed.
 const NEW: [&str; 2] = ["n4", "n5"];
 const KILLED: &str = "n3";
 
-/// Requests per second while copies go as fast as they can: just enough to see what clients notice.
-const RATE_LOW: f64 = 200.0;
-
 /// Nodes join, drain, are killed and come back.
 pub fn run(session: &mut Session) -> Result<()> {
-    under_load(session)?;
-    at_full_speed(session)
-}
-
-/// A node takes a few large partitions, with no throttle.
-fn at_full_speed(session: &mut Session) -> Result<()> {
-    let cluster = Cluster::ringkv(&session.place, &["--partitions", "16"])?;
-    let keys = session.results.effort.keys_of_data / 8;
-    let load = Load { value_bytes: 16_000, ..Load::small("mix", 0.5, CLIENTS, keys) };
-    session.preload(&cluster, &load)?;
-    cluster.kvctl(&["dev", "add", "--zone", "z1"])?;
-    cluster.kvctl(&["migrate", "throttle", "--bytes-per-second", "4GiB"])?;
-    let name = "a node joins unthrottled, 16 partitions";
-    let joined = during(session, &cluster, &load, name, RATE_LOW, |watch| {
-        cluster.kvctl(&["join", NEW[0]])?;
-        follow_plan(&cluster, watch)
-    })?;
-    session.results.changes.push(joined);
-    Ok(())
-}
-
-fn under_load(session: &mut Session) -> Result<()> {
     let cluster = Cluster::ringkv(&session.place, &[])?;
     let load = Load {
         value_bytes: 1000,
@@ -76,19 +48,19 @@ fn under_load(session: &mut Session) -> Result<()> {
         let name = format!("a node joins at {:.0} % of the peak", share * 100.0);
         let joined = during(session, &cluster, &load, &name, rate, |watch| {
             cluster.kvctl(&["join", new])?;
-            follow_plan(&cluster, watch)
+            Ok(cluster.apply_plan(|| watch.look())?.bytes)
         })?;
         session.results.changes.push(joined);
-        end_grace(&cluster)?;
+        cluster.end_grace()?;
     }
 
     let [_, last] = NEW;
     let drained = during(session, &cluster, &load, "a node drains", rate, |watch| {
         cluster.kvctl(&["drain", last])?;
-        follow_plan(&cluster, watch)
+        Ok(cluster.apply_plan(|| watch.look())?.bytes)
     })?;
     session.results.changes.push(drained);
-    end_grace(&cluster)?;
+    cluster.end_grace()?;
 
     let killed = during(session, &cluster, &load, "a node is killed and comes back", rate, |_| {
         let pid = i32::try_from(cluster.pid_of(KILLED)?)?;
@@ -168,36 +140,4 @@ fn during(
         copied_bytes,
         resident_bytes: (resident_bytes, watch.resident_bytes),
     })
-}
-
-/// Applies what was staged and waits until it serves; the bytes that it has copied.
-fn follow_plan(cluster: &Cluster, watch: &mut Watch) -> Result<u64> {
-    let after = newest_plan(cluster)?.map_or(0, |plan| plan["id"].as_u64().unwrap_or(0));
-    cluster.kvctl(&["plan", "apply", "--yes"])?;
-    loop {
-        watch.look()?;
-        let plan = newest_plan(cluster)?.filter(|plan| plan["id"].as_u64() > Some(after));
-        let moves = plan.as_ref().and_then(|plan| plan["moves"].as_array());
-        let serves =
-            |it: &Value| matches!(it["stage"].as_str(), Some("serving" | "retiring" | "done"));
-        if let Some(moves) = moves.filter(|moves| moves.iter().all(serves)) {
-            return Ok(moves.iter().filter_map(|it| it["bytes_total"].as_u64()).sum());
-        }
-        std::thread::sleep(LOOK);
-    }
-}
-
-/// Deletes the old copies, so that the next change finds a cluster that has nothing to do.
-fn end_grace(cluster: &Cluster) -> Result<()> {
-    cluster.kvctl(&["migrate", "end-grace", "--yes"])?;
-    crate::cluster::wait("the end of the plan", || {
-        newest_plan(cluster).ok().flatten().filter(|plan| plan["phase"] == "finished")
-    })?;
-    Ok(())
-}
-
-fn newest_plan(cluster: &Cluster) -> Result<Option<Value>> {
-    let answer = cluster.ask("/v1/admin/migrations")?;
-    let plans = answer["plans"].as_array().cloned().unwrap_or_default();
-    Ok(plans.into_iter().max_by_key(|plan| plan["id"].as_u64()))
 }

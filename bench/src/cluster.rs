@@ -2,6 +2,7 @@
 //! and its data goes with it.
 
 mod kvrocks;
+mod plans;
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -16,6 +17,7 @@ use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::plans::Moved;
 use crate::etcd::{self, EtcdClient};
 use crate::folder::Folder;
 use crate::http::get;
@@ -280,17 +282,16 @@ impl Cluster {
 
     /// Reads all of the cluster's files, so that they are in the page cache.
     pub fn fill_page_cache(&self) -> Result<()> {
-        let mut directories = vec![self.folder.path().to_owned()];
-        while let Some(directory) = directories.pop() {
-            for path in fs::read_dir(directory)?.flatten().map(|entry| entry.path()) {
-                if path.is_dir() {
-                    directories.push(path);
-                } else if let Ok(mut file) = fs::File::open(path) {
-                    std::io::copy(&mut file, &mut std::io::sink())?;
-                }
-            }
+        for mut file in files_in(self.folder.path()).into_iter().flat_map(File::open) {
+            std::io::copy(&mut file, &mut std::io::sink())?;
         }
         Ok(())
+    }
+
+    /// The size of all files of one of ringkv's nodes.
+    pub fn disk_bytes_of(&self, node: &str) -> u64 {
+        let files = files_in(&self.folder.path().join(node));
+        files.into_iter().flat_map(fs::metadata).map(|file| file.len()).sum()
     }
 
     /// What the servers have used so far.
@@ -366,6 +367,12 @@ impl Processes {
         self.started.push(child);
         Ok(())
     }
+}
+
+/// The files in a directory and below it. Servers may delete any of them at any time.
+fn files_in(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.flat_map(|path| if path.is_dir() { files_in(&path) } else { vec![path] }).collect()
 }
 
 /// Starts three nodes, or those of a folder again. `kvctl` gives up after a while, which a busy machine may

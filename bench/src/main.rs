@@ -2,15 +2,15 @@
 //! with charts.
 //!
 //! No result makes a run fail, not even a missed bar. Reading order: [`results`], [`session`], the parts in
-//! [`compare`], [`sweep`], [`changes`] and [`large`], then [`page`].
+//! [`compare`], [`sweep`], [`changes`] and [`cases`], then [`page`].
 
+mod cases;
 mod changes;
 mod cluster;
 mod compare;
 mod etcd;
 mod folder;
 mod http;
-mod large;
 mod machine;
 mod page;
 mod redis;
@@ -38,13 +38,13 @@ use crate::session::Session;
 /// Measure ringkv, beside etcd and Redis Cluster where they are installed, and write a page with charts.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Parts to run [default: all but large].
+    /// Parts to run [default: all but large and scale].
     #[arg(value_enum)]
     parts: Vec<Part>,
     /// Measure less: a few minutes instead of half an hour.
     #[arg(long)]
     quick: bool,
-    /// Cases of the part `large` to run, separated by commas [default: all].
+    /// Cases of the parts `large` and `scale` to run, separated by commas [default: all].
     #[arg(
         long = "case",
         value_enum,
@@ -53,6 +53,9 @@ struct Args {
         requires = "parts"
     )]
     cases: Vec<Case>,
+    /// Rounds of the comparison and of the part `scale` [default: 5, or 3 with --quick].
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
+    rounds: Option<u8>,
     /// Each node's compaction rate limit in the case `overwrite`.
     #[arg(long, default_value = "8MiB", value_name = "SIZE")]
     compaction_bytes_per_second: String,
@@ -117,10 +120,12 @@ fn measure(args: &Args) -> Result<Session> {
         environment: Vec::new(),
     };
     let is_ended = end_on_interrupt()?;
+    let mut effort = if args.quick { Effort::QUICK } else { Effort::FULL };
+    effort.rounds = args.rounds.map_or(effort.rounds, usize::from);
     let mut results = Results {
         began: now()?,
         machine: Machine::here(folder.path())?,
-        effort: if args.quick { Effort::QUICK } else { Effort::FULL },
+        effort,
         systems: Vec::new(),
         left_out: Vec::new(),
         sync_times: vec![SyncTime::measure(folder.path())?],
@@ -132,7 +137,11 @@ fn measure(args: &Args) -> Result<Session> {
         figures: Vec::new(),
     };
     let chosen = match args.parts.is_empty() {
-        true => Part::value_variants().iter().copied().filter(|it| *it != Part::Large).collect(),
+        true => Part::value_variants()
+            .iter()
+            .copied()
+            .filter(|it| !matches!(it, Part::Large | Part::Scale))
+            .collect(),
         false => args.parts.clone(),
     };
     let kvrocks = chosen.contains(&Part::Large).then_some(System::Kvrocks);
@@ -156,7 +165,7 @@ fn measure(args: &Args) -> Result<Session> {
             Part::Partitions => run_part(&mut session, "numbers of partitions", sweep::partitions),
             Part::Cache => run_part(&mut session, "sizes of the cache", sweep::caches),
             Part::Changes => run_part(&mut session, "changes of the cluster", changes::run),
-            Part::Large => run_large(&mut session, args),
+            Part::Large | Part::Scale => run_cases(&mut session, part, args),
         }
     }
     session.results.sync_times.push(SyncTime::measure(folder.path())?);
@@ -164,13 +173,14 @@ fn measure(args: &Args) -> Result<Session> {
 }
 
 /// Runs each case as a part of its own, so that a failed case does not stop the others.
-fn run_large(session: &mut Session, args: &Args) {
-    let options = large::Options {
-        sizes: if args.quick { large::Sizes::QUICK } else { large::Sizes::FULL },
+fn run_cases(session: &mut Session, part: Part, args: &Args) {
+    let options = cases::Options {
+        sizes: if args.quick { cases::Sizes::QUICK } else { cases::Sizes::FULL },
         compaction_limit: args.compaction_bytes_per_second.clone(),
     };
-    for &case in if args.cases.is_empty() { Case::value_variants() } else { &args.cases } {
-        run_part(session, case.title(), |session| large::run(session, case, &options));
+    let chosen = if args.cases.is_empty() { Case::value_variants() } else { &args.cases };
+    for &case in chosen.iter().filter(|case| case.part() == part) {
+        run_part(session, case.title(), |session| cases::run(session, case, &options));
     }
 }
 

@@ -1,7 +1,7 @@
 //! The page: what the results mean, for somebody who sees them for the first time.
 
+mod cases;
 mod changes;
-mod large;
 mod sweeps;
 
 use std::cmp::Ordering;
@@ -14,8 +14,8 @@ use studies::{Cell, Sheet, Study, in_bytes};
 
 use crate::cluster::System;
 use crate::results::{Part, Results, Sample, Spread};
+use cases::{large, scale};
 use changes::changes;
-use large::large;
 use sweeps::{caches, clients, partitions, value_sizes};
 
 /// Other programs that take more of the processors than this are worth a warning. Systems that wait for
@@ -26,7 +26,7 @@ const OTHERS_SHARE_MAX: f64 = 0.1;
 pub fn page(results: &Results) -> String {
     let parts = [small_values(results), ycsb(results), compared(results)];
     let sweeps = [value_sizes(results), clients(results), partitions(results), caches(results)];
-    let rest = [changes(results), large(results), Some(method(results))];
+    let rest = [changes(results), large(results), scale(results), Some(method(results))];
     let studies: Vec<Study> = parts.into_iter().chain(sweeps).chain(rest).flatten().collect();
     let machine = &results.machine;
     let lead = format!(
@@ -369,7 +369,7 @@ pub fn summary(results: &Results) -> String {
             change.name
         ));
     }
-    text + &large::summary(results)
+    text + &cases::summary(results)
 }
 
 #[cfg(test)]

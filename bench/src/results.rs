@@ -29,9 +29,11 @@ pub enum Part {
     Changes,
     /// ringkv and Kvrocks with more data than memory. Runs only if named; see --case.
     Large,
+    /// ringkv while data moves, and with thousands of partitions. Runs only if named; see --case.
+    Scale,
 }
 
-/// A case of the part `large`.
+/// A case of the parts `large` and `scale`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Case {
@@ -47,9 +49,28 @@ pub enum Case {
     Written,
     /// Overwriting faster than a rate-limited compaction can follow.
     Overwrite,
+    /// How fast a node joins an idle cluster.
+    Join,
+    /// What clients notice of a join, a drain, a scrub and a backup.
+    Background,
+    /// The cost of 4,096 partitions against 256.
+    ManyPartitions,
 }
 
 impl Case {
+    /// The part that it belongs to.
+    pub fn part(self) -> Part {
+        match self {
+            Self::Join | Self::Background | Self::ManyPartitions => Part::Scale,
+            Self::SlowReads
+            | Self::Gets
+            | Self::Listing
+            | Self::FullDisk
+            | Self::Written
+            | Self::Overwrite => Part::Large,
+        }
+    }
+
     /// Its heading.
     pub fn title(self) -> &'static str {
         match self {
@@ -59,11 +80,14 @@ impl Case {
             Self::FullDisk => "A full disk, everything deleted",
             Self::Written => "Bytes written for new 16 KiB values",
             Self::Overwrite => "Overwriting faster than compaction",
+            Self::Join => "A node joins an idle cluster",
+            Self::Background => "Background work at 20% of the peak load",
+            Self::ManyPartitions => "4,096 partitions against 256",
         }
     }
 }
 
-/// One result of the part `large`.
+/// One result of a case.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Figure {
     /// The case that it belongs to.
@@ -117,7 +141,7 @@ pub struct Results {
     pub redis_syncs: Option<f64>,
     /// Changes under load.
     pub changes: Vec<Change>,
-    /// Results of the part `large`.
+    /// Results of the cases.
     #[serde(default)]
     pub figures: Vec<Figure>,
 }

@@ -1,22 +1,36 @@
-//! The section on more data than memory: each figure beside its bar.
+//! The sections of the cases: each figure beside its bar.
 
 use clap::ValueEnum;
 use studies::{Cell, Sheet, Study};
 
 use crate::cluster::System;
-use crate::results::{Case, Figure, Results};
+use crate::results::{Case, Figure, Part, Results};
 
 pub fn large(results: &Results) -> Option<Study> {
-    let sheets = Case::value_variants().iter().map(|case| sheet(results, *case));
+    let remark = "Kvrocks is one unreplicated server that does not sync its writes.";
+    section(results, Part::Large, ("large", "More data than memory", remark))
+}
+
+pub fn scale(results: &Results) -> Option<Study> {
+    let remark =
+        format!("Figures are medians of {} rounds, with their range.", results.effort.rounds);
+    section(results, Part::Scale, ("scale", "Scaling", &remark))
+}
+
+fn section(
+    results: &Results,
+    part: Part,
+    (name, title, remark): (&'static str, &str, &str),
+) -> Option<Study> {
+    let cases = Case::value_variants().iter().filter(|case| case.part() == part);
+    let sheets = cases.map(|case| sheet(results, *case));
     let sheets: Vec<Sheet> = sheets.filter(|sheet| !sheet.rows.is_empty()).collect();
     let version =
         |(system, version): &(System, String)| (system.name().to_owned(), version.as_str().into());
     (!sheets.is_empty()).then(|| Study {
-        name: "large",
-        title: "More data than memory".to_owned(),
-        lead: "Each table shows one case. The bars are ringkv's targets; rows without a bar give context. Kvrocks \
-               is one unreplicated server that does not sync its writes."
-            .to_owned(),
+        name,
+        title: title.to_owned(),
+        lead: format!("Each table shows one case. The bars are ringkv's targets; rows without a bar give context. {remark}"),
         sheets,
         settings: serde_json::Value::Object(results.systems.iter().map(version).collect()),
         ..Study::default()

@@ -1,14 +1,17 @@
-//! The part `large`: what happens with more data than memory, and after mass deletion.
+//! The parts `large` (more data than memory) and `scale` (moving data, many partitions): cases with bars.
 //!
 //! Each case has a file and starts its own clusters. They share [`bulk`] to load data, [`writes`] to send
 //! measured writes, and [`observe`] to watch the servers.
 
+mod background;
 mod bulk;
 mod full_disk;
 mod gets;
+mod join;
 mod listing;
 mod observe;
 mod overwrite;
+mod partitions;
 mod shim;
 mod slow_reads;
 mod writes;
@@ -19,14 +22,14 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 
 use crate::cluster::System;
-use crate::results::{Bar, Case, Figure};
+use crate::results::{Bar, Case, Figure, Spread};
 use crate::session::Session;
 
 /// Node arguments for the cases whose results would otherwise depend on the machine's memory.
 const FIXED_MEMORY: [&str; 5] =
     ["--", "--block-cache-bytes", "256MiB", "--memtable-bytes", "256MiB"];
 
-/// What the command line says about this part.
+/// What the command line says about these parts.
 pub struct Options {
     /// How much is measured.
     pub sizes: Sizes,
@@ -57,6 +60,14 @@ pub struct Sizes {
     overwritten_bytes: u64,
     /// How long it is overwritten.
     overwrite: Duration,
+    /// Bytes that move in `join`, with large values. Each node holds twice as much.
+    joined_bytes: u64,
+    /// Bytes on each node in `background`.
+    background_bytes: u64,
+    /// How long latency is measured after a move.
+    aftermath: Duration,
+    /// Keys that are listed in `many-partitions`.
+    listed_keys: u64,
 }
 
 impl Sizes {
@@ -72,6 +83,10 @@ impl Sizes {
         written_keys: 200_000,
         overwritten_bytes: 2 << 30,
         overwrite: Duration::from_secs(600),
+        joined_bytes: 2 << 30,
+        background_bytes: 1 << 30,
+        aftermath: Duration::from_secs(60),
+        listed_keys: 1_000_000,
     };
     /// Sizes that only show that the cases run.
     pub const QUICK: Self = Self {
@@ -85,6 +100,10 @@ impl Sizes {
         written_keys: 8_000,
         overwritten_bytes: 16 << 20,
         overwrite: Duration::from_secs(8),
+        joined_bytes: 64 << 20,
+        background_bytes: 256 << 20,
+        aftermath: Duration::from_secs(3),
+        listed_keys: 50_000,
     };
 }
 
@@ -99,6 +118,9 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::FullDisk => full_disk::run(&mut run),
         Case::Written => written::run(&mut run),
         Case::Overwrite => overwrite::run(&mut run, &options.compaction_limit),
+        Case::Join => join::run(&mut run),
+        Case::Background => background::run(&mut run),
+        Case::ManyPartitions => partitions::run(&mut run),
     };
     // Otherwise a case that stopped early could show only bars that were met.
     if let Err(error) = &ended {
@@ -106,6 +128,12 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
     }
     eprintln!("  ({:.0} s)", started.elapsed().as_secs_f64());
     ended
+}
+
+/// The median of the rounds, and the same with its range in words.
+fn median(rounds: impl IntoIterator<Item = f64>, digits: usize, unit: &str) -> (f64, String) {
+    let Spread { median, low, high } = Spread::of(rounds).expect("there is at least one round");
+    (median, format!("{median:.digits$} {unit} ({low:.digits$} to {high:.digits$})"))
 }
 
 /// A case in progress. Its figures are printed as soon as they are known.
@@ -132,6 +160,10 @@ impl Run<'_> {
     fn keep(&mut self, name: &str, value: String, bar: Option<Bar>) {
         let figure = Figure { case: self.case, name: name.to_owned(), value, bar };
         self.session.results.figures.push(figure);
+    }
+
+    fn rounds(&self) -> usize {
+        self.session.results.effort.rounds
     }
 
     fn has_kvrocks(&self) -> bool {

@@ -1,0 +1,79 @@
+//! Plans of a ringkv cluster: applies them and waits for their stages.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, bail};
+use kvapi::plans::{MIGRATIONS_PATH, Migrations, MoveStage, PlanPhase, PlanRecord};
+
+use super::{Cluster, wait};
+
+/// Pause between two looks at a plan.
+const LOOK: Duration = Duration::from_millis(200);
+
+/// What a plan has transferred.
+#[derive(Clone, Copy, Debug)]
+pub struct Moved {
+    /// The size of its snapshots.
+    pub bytes: u64,
+    /// The time from `plan apply` until the new ring was published.
+    pub until_cutover: Duration,
+}
+
+impl Moved {
+    /// The rate up to the cutover.
+    pub fn mebibytes_per_second(self) -> f64 {
+        self.bytes as f64 / f64::from(1 << 20) / self.until_cutover.as_secs_f64()
+    }
+}
+
+impl Cluster {
+    /// Applies the staged changes and waits until the new replicas serve. Calls `look` meanwhile, and stops if it fails.
+    pub fn apply_plan(&self, mut look: impl FnMut() -> Result<()>) -> Result<Moved> {
+        let previous = self.newest_plan()?.map_or(0, |plan| plan.id);
+        let (started, mut until_cutover) = (Instant::now(), None);
+        self.kvctl(&["plan", "apply", "--yes"])?;
+        loop {
+            look()?;
+            if let Some(plan) = self.newest_plan()?.filter(|plan| plan.id > previous) {
+                if let Some(reason) = &plan.reason {
+                    bail!("plan {} was aborted: {reason}", plan.id);
+                }
+                if plan.is_serving()
+                    || plan
+                        .moves
+                        .iter()
+                        .any(|it| matches!(it.stage, MoveStage::Swapping | MoveStage::Serving))
+                {
+                    let until_cutover = *until_cutover.get_or_insert_with(|| started.elapsed());
+                    if plan.is_serving() {
+                        return Ok(Moved { bytes: plan.bytes_total, until_cutover });
+                    }
+                }
+            }
+            std::thread::sleep(LOOK);
+        }
+    }
+
+    /// Deletes the old replicas, and waits for the end of the plan.
+    pub fn end_grace(&self) -> Result<()> {
+        self.kvctl(&["migrate", "end-grace", "--yes"])?;
+        let is_finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
+        wait("the end of the plan", || self.newest_plan().ok().flatten().filter(is_finished))?;
+        Ok(())
+    }
+
+    /// Stages the join of a node. One that was drained exits first, and is started again.
+    pub fn stage_join(&self, node: &str) -> Result<()> {
+        wait("the spare", || {
+            // This does nothing or fails while the node runs.
+            let _ = self.kvctl(&["dev", "start", node]);
+            self.kvctl(&["join", node]).ok()
+        })?;
+        Ok(())
+    }
+
+    fn newest_plan(&self) -> Result<Option<PlanRecord>> {
+        let Migrations { plans, .. } = serde_json::from_value(self.ask(MIGRATIONS_PATH)?)?;
+        Ok(plans.into_iter().max_by_key(|plan| plan.id))
+    }
+}
