@@ -390,7 +390,6 @@ async fn a_plan_is_paused_resumed_cancelled_rolled_back_and_finished_when_its_ph
     operator.post(path, order("resume")).await;
     operator.post(path, order("cancel")).await;
     operator.refused(path, order("cancel"), wrong).await;
-    operator.refused(path, order("resume"), wrong).await;
     let told = operator.get("/v1/admin/migrations").await;
     assert_eq!(
         (&told["plans"][0]["phase"], &told["plans"][0]["reason"]),
@@ -465,6 +464,16 @@ async fn a_grace_is_told_with_its_end_and_a_plan_that_gives_up_a_node_has_none()
     for told in [hint().await, why().await.to_string()] {
         assert!(!told.contains("rollback") && !told.contains("grace"), "{told}");
     }
+}
+
+#[tokio::test]
+async fn a_cancelled_plan_cannot_be_resumed_while_its_replicas_are_deleted() {
+    let (operator, path) = (Operator::new().await, "/v1/admin/migrations/order");
+    let plan = operator.join_n4().await;
+    operator.advance(Step::Pending, Advance::to(Transition::Admit)).await;
+    let order = |action: &str| json!({ "order": action, "plan": plan });
+    operator.post(path, order("cancel")).await;
+    operator.refused(path, order("resume"), (409, "wrong-phase", None)).await;
 }
 
 #[tokio::test]

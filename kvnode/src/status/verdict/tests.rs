@@ -155,8 +155,15 @@ fn a_dead_node_whose_successor_waits_is_replaced_and_others_are_restarted() {
     let view = View::new(Arc::new(state));
     let now = status(&view, &reports(&view, &[2, 22])).availability.now;
     assert!(now.contains("n2 (z2)") && now.contains("n2 (new) (z2)"), "{now}");
-    let hint = status(&view, &reports(&view, &[2, 22])).hint.unwrap();
-    assert!(hint.starts_with("restart n2") && !hint.contains("n2 and n2"), "{hint}");
+}
+
+#[test]
+fn two_dead_members_with_one_name_are_named_once() {
+    let mut state = (*six().state).clone();
+    state.nodes.get_mut(&NodeId::from_u128(5)).unwrap().registration.name = "n2".parse().unwrap();
+    let view = View::new(Arc::new(state));
+    let hint = status(&view, &reports(&view, &[2, 5])).hint.unwrap();
+    assert_eq!(hint, "restart n2");
 }
 
 #[test]
