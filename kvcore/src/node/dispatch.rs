@@ -11,7 +11,7 @@ use crate::configuration::Member;
 use crate::event::{Effect, Event, Refusal, Reply};
 use crate::group::{Replica, Turn, Work};
 use crate::ids::{GroupId, SyncId};
-use crate::message::{GroupHeartbeat, PeerMessage};
+use crate::message::{CopyFailure, GroupHeartbeat, PeerMessage};
 use crate::time::Time;
 
 /// The parts of a core.
@@ -162,6 +162,10 @@ impl<R> Parts<R> {
                 }
             }
             Event::SnapshotReceived { group, generation, outcome } => {
+                // The view was adopted because the replica had nothing that the recovery lacks. That must stay true.
+                let host = self.host(group);
+                let is_given_up = host.replicas.get(group).is_some_and(|it| host.is_given_up(it));
+                let outcome = if is_given_up { Err(CopyFailure::SourceGone) } else { outcome };
                 if let Some(replica) = self.touch(group) {
                     replica.snapshot_received(generation, outcome, turn);
                 }

@@ -114,6 +114,27 @@ fn a_node_that_believes_any_recovery_loses_data() {
 }
 
 #[test]
+fn a_replica_that_a_recovery_has_replaced_installs_no_snapshot() -> Result<(), Violation> {
+    let mut operator = Operator::new(copied_disks::setup(1));
+    operator.work(5 * SECONDS)?;
+    // n3 replaces n2, and its transfers outlast the recovery of n2.
+    operator.world.setup.profile.chunk = 30 * SECONDS..31 * SECONDS;
+    operator.replace(2)?;
+    operator.isolate(&[2], AWAY);
+    operator.switch_on(2)?;
+    operator.recover_at(2)?;
+    operator.world.setup.profile.chunk = SECONDS / 100..SECONDS / 10;
+    let recovered = operator.world.view_of(2).expect("it runs");
+    operator.world.tell(3, kvcore::Event::AdoptView(recovered.clone()));
+    operator.world.run_for(20 * SECONDS)?;
+    assert_eq!(operator.world.view_of(3), Some(recovered));
+    let partitions = operator.world.founding.groups().filter(|it| it.partition().is_some());
+    let replicas = partitions.filter_map(|group| operator.world.summary(3, group));
+    assert_eq!(replicas.map(|it| it.applied.get()).collect::<Vec<_>>(), [0; 4]);
+    Ok(())
+}
+
+#[test]
 fn a_recovery_on_a_copy_is_ignored_when_another_node_passes_it_on() -> Result<(), Violation> {
     let mut operator = Operator::new(copied_disks::setup(1));
     operator.work(5 * SECONDS)?;

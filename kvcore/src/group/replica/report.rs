@@ -7,9 +7,10 @@ use placement::NodeId;
 use raft::{ProgressState, StateRole};
 
 use super::Replica;
+use crate::cluster::Remnant;
 use crate::configuration::Member;
 use crate::group::summary::{GroupSummary, Role};
-use crate::ids::{LogIndex, ReplicaId};
+use crate::ids::{LogIndex, LogPosition, ReplicaId, Term};
 use crate::message::CopyFailure;
 use crate::time::Time;
 
@@ -17,6 +18,15 @@ impl<R> Replica<R> {
     /// Whether it may vote, and has not caught up since the node started.
     pub fn is_catching_up(&self) -> bool {
         self.raft.gate.is_catching_up()
+    }
+
+    /// What a recovery needs to know of it. A snapshot that this turn is about to install counts as installed.
+    pub fn remnant(&self) -> Remnant {
+        let remnant = self.summary().remnant();
+        let Some(snapshot) = self.raft.raw.raft.snap() else { return remnant };
+        let metadata = snapshot.get_metadata();
+        let last = LogPosition { index: LogIndex(metadata.index), term: Term(metadata.term) };
+        Remnant { applied: last.index, last, ..remnant }
     }
 
     pub fn summary(&self) -> GroupSummary {

@@ -104,7 +104,7 @@ impl<R> Host<R> {
 
     /// Whether a recovery has replaced a replica. If it had newer writes, the view shows that the operator has accepted
     /// that recovery here. Of group 0, no keys are at stake.
-    pub(super) fn is_given_up(&self, replica: &Replica<R>) -> bool {
+    pub fn is_given_up(&self, replica: &Replica<R>) -> bool {
         let Some(partition) = replica.raft.group.partition() else { return true };
         let mut recoveries = self.view.iter().flat_map(|view| &view.recoveries);
         recoveries.any(|recovery| recovery.supersedes(partition, replica.raft.id))

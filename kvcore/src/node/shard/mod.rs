@@ -46,8 +46,7 @@ impl<R> Shard<R> {
                 None
             }
             ShardEvent::RemnantsWanted => {
-                let remnant =
-                    |it: &Replica<R>| Some((it.raft.group.partition()?, it.summary().remnant()));
+                let remnant = |it: &Replica<R>| Some((it.raft.group.partition()?, it.remnant()));
                 Some(ShardEffect::Remnants(self.host.replicas.iter().filter_map(remnant).collect()))
             }
             ShardEvent::LedWanted => Some(ShardEffect::Led(self.led_partitions(turn.now))),
