@@ -114,6 +114,19 @@ fn a_founded_cluster_elects_and_every_replica_applies_what_is_written() {
 }
 
 #[test]
+fn followers_learn_of_a_commit_from_the_heartbeat_of_all_groups() {
+    let (mut trio, leader) = with_leader(3);
+    trio.run_for(Duration::from_millis(600));
+    write(&mut trio, leader, "k", "1");
+    trio.step();
+    let before = trio.raft_messages;
+    for number in 0..3 {
+        trio.run_until("the value", |trio| trio.value(number, PARTITION, b"k"));
+    }
+    assert_eq!(trio.raft_messages, before);
+}
+
+#[test]
 fn groups_at_rest_keep_their_leaders_without_a_message_of_their_own() {
     let (mut trio, leader) = with_leader(3);
     write(&mut trio, leader, "k", "1");

@@ -174,10 +174,11 @@ fn a_node_that_hands_over_leads_nothing_soon_after() {
     stage.within(SECONDS, "it to lead nothing", |world| {
         world.founding.groups().all(|group| world.leader(group) != Some(leader))
     });
-    stage.run(2 * SECONDS);
     let groups: Vec<GroupId> = stage.world.founding.groups().collect();
-    for group in groups {
-        assert_ne!(stage.world.leader(group), Some(leader), "it takes none back");
+    for _ in 0..200 {
+        stage.run(10 * MILLIS);
+        let leads = |group: &GroupId| stage.world.leader(*group) == Some(leader);
+        assert!(!groups.iter().any(leads), "it takes none back");
     }
     stage.ends_well();
 }

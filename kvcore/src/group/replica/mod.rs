@@ -13,6 +13,7 @@ mod tick;
 
 use std::collections::VecDeque;
 
+use placement::NodeId;
 use raft::eraftpb::Message;
 
 pub(crate) use self::sleep::Contact;
@@ -58,6 +59,8 @@ pub(crate) struct Replica<R> {
     pub verifier: Verifier,
     pub prefix: Prefix,
     pub fetches: LogFetches,
+    /// The leader that the shell was last told of, if it was told.
+    pub reported_leader: Option<Option<NodeId>>,
     held: VecDeque<Held>,
     /// The sync that makes the last change of term or vote durable, until it is complete.
     vote_sync: Option<SyncId>,
@@ -103,6 +106,7 @@ impl<R> Replica<R> {
             verifier: Verifier::default(),
             prefix: Prefix::default(),
             fetches: LogFetches::default(),
+            reported_leader: None,
             held: VecDeque::new(),
             vote_sync: None,
             is_stirred: true,

@@ -132,6 +132,31 @@ impl<R> Replica<R> {
         })
     }
 
+    /// Whether a heartbeat is of the leader that this replica follows, and its response need not wait for anything.
+    fn expects(&self, heartbeat: &GroupHeartbeat) -> bool {
+        let inner = &self.raft.raw.raft;
+        heartbeat.to == self.raft.id
+            && inner.state == StateRole::Follower
+            && inner.term == heartbeat.term.get()
+            && inner.leader_id == heartbeat.from.get()
+            && inner.pending_request_snapshot == INVALID_INDEX
+            && self.held.is_empty()
+    }
+
+    /// Takes the commit index of a heartbeat if that commits this log's last entry, which is that leader's own. Returns
+    /// whether it did. Where writes are rare, this is how followers learn of each commit.
+    pub fn learn_commit(&mut self, heartbeat: &GroupHeartbeat) -> bool {
+        let (log, commit) = (&self.raft.raw.raft.raft_log, heartbeat.commit.get());
+        let is_news = log.committed < commit
+            && log.last_index() == commit
+            && log.last_term() == heartbeat.term.get()
+            && self.expects(heartbeat);
+        if is_news {
+            self.raft.raw.raft.raft_log.commit_to(commit);
+        }
+        is_news
+    }
+
     /// Takes a heartbeat and returns the answer; none if raft-rs has to see it.
     pub fn heartbeat(
         &mut self,
@@ -139,23 +164,14 @@ impl<R> Replica<R> {
         sent: Time,
         turn: &Turn<'_, R>,
     ) -> Option<GroupHeartbeat> {
-        let inner = &mut self.raft.raw.raft;
-        let (term, from) = (heartbeat.term, heartbeat.from);
-        let is_expected = heartbeat.to == self.raft.id
-            && inner.state == StateRole::Follower
-            && inner.term == term.get()
-            && inner.leader_id == from.get()
-            && inner.raft_log.committed == heartbeat.commit.get()
-            && inner.pending_request_snapshot == INVALID_INDEX
-            && self.held.is_empty();
-        if !is_expected {
+        if !self.expects(heartbeat) || self.raft.committed() != heartbeat.commit {
             return None;
         }
-        inner.election_elapsed = 0;
+        self.raft.raw.raft.election_elapsed = 0;
         self.leadership.heard_from_leader(turn);
         self.freshness.note_beat(&self.raft, &Beat::of_heartbeat(heartbeat, sent), turn.now);
         self.freshness.show_complete(&self.raft);
-        let (to, from) = (from, self.raft.id);
+        let (to, from) = (heartbeat.from, self.raft.id);
         Some(GroupHeartbeat { from, to, returned: sent, ..*heartbeat })
     }
 

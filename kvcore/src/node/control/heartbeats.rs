@@ -7,7 +7,7 @@ use placement::NodeId;
 use super::Control;
 use crate::cluster::{ClusterCommand, ClusterState, HealthMonitor, HealthSettings};
 use crate::event::Effect;
-use crate::flow::{Limit, Load, Pressure};
+use crate::flow::{Limit, Load, Pace, Pressure};
 use crate::group::Turn;
 use crate::level::Level;
 use crate::message::{ClockSample, DiskRoom, LedPartitions, NodeHeartbeat, PeerMessage};
@@ -76,6 +76,11 @@ impl<R> Control<R> {
         let tells_more = view.level >= Level::SECOND || turn.faults.level_ignored();
         self.announced = view.revision;
         let disk_ok = !turn.is_disk_stalled;
+        let mut load = turn.flow.here();
+        if self.host.is_handing_over {
+            // Otherwise the others would give its leaderships back.
+            load.pace = Pace::Behind;
+        }
         let heartbeat = NodeHeartbeat {
             revision: view.revision,
             disk_ok,
@@ -84,7 +89,7 @@ impl<R> Control<R> {
             misrouted_per_mille: self.misrouted_per_mille,
             room: if tells_more { self.host.peers.rooms.here } else { DiskRoom::Enough },
             clock: ClockSample::default(),
-            load: if view.level >= Level::SEVENTH { turn.flow.here() } else { Load::default() },
+            load: if view.level >= Level::SEVENTH { load } else { Load::default() },
             is_voteless: view.level >= Level::EIGHTH
                 && self.group0().is_some_and(|it| !it.summary().remnant().can_vote()),
         };

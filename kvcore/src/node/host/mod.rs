@@ -55,16 +55,18 @@ pub(super) struct Host<R> {
     pub peers: Peers,
     /// Where a test holds plans back.
     pub hold: Option<Hold>,
+    /// Whether the node is about to stop.
+    pub is_handing_over: bool,
     scope: Scope,
     desired: DesiredReplicas,
     sleep: Sleep<R>,
-    is_handing_over: bool,
     tombstones: BTreeSet<(GroupId, ReplicaId)>,
     /// The highest generation ever current in a group while this process runs, so that a replica
     /// created after another has ended never meets its data.
     generations: BTreeMap<GroupId, Generation>,
-    leaders: BTreeMap<GroupId, Option<NodeId>>,
     transferring: BTreeSet<GroupId>,
+    /// Groups with committed entries that wait to be applied.
+    unapplied: BTreeSet<GroupId>,
     /// Groups that wait to be driven, and those that were in this turn.
     dirty: BTreeSet<GroupId>,
     driven: Vec<GroupId>,
@@ -99,8 +101,8 @@ impl<R> Host<R> {
                 .filter(|(group, _)| scope.has(*group))
                 .collect(),
             generations: BTreeMap::new(),
-            leaders: BTreeMap::new(),
             transferring: BTreeSet::new(),
+            unapplied: BTreeSet::new(),
             dirty: BTreeSet::new(),
             driven: Vec::new(),
             ticks: 0,
@@ -227,7 +229,8 @@ impl<R> Host<R> {
 
     /// Bytes of the committed entries that wait to be applied.
     pub fn unapplied_bytes(&self) -> u64 {
-        self.replicas.awake().map(|replica| replica.machine.unapplied_bytes()).sum()
+        let replicas = self.unapplied.iter().filter_map(|group| self.replicas.get(*group));
+        replicas.map(|replica| replica.machine.unapplied_bytes()).sum()
     }
 
     /// Takes the heartbeat of a group at rest, and returns the response unless raft-rs gives it.
@@ -240,6 +243,9 @@ impl<R> Host<R> {
         self.wake(heartbeat.group);
         let replica = self.replicas.get_mut(heartbeat.group)?;
         let is_theirs = replica.raft.may_speak_for(from, heartbeat.from);
+        if is_theirs && replica.learn_commit(&heartbeat) {
+            self.dirty.insert(heartbeat.group);
+        }
         let answer = is_theirs.then(|| replica.heartbeat(&heartbeat, sent, turn)).flatten();
         if answer.is_none() {
             replica.step(from, heartbeat.request(sent), turn);
@@ -302,14 +308,13 @@ impl<R> Host<R> {
         self.driven.dedup();
         for position in 0..self.driven.len() {
             let group = self.driven[position];
-            let Some(replica) = self.replicas.get(group) else { continue };
+            let Some(replica) = self.replicas.get_mut(group) else { continue };
             if replica.has_ended() {
                 self.end_replica(group, turn);
                 continue;
             }
             let leader = replica.raft.leader_node();
-            if self.leaders.get(&group) != Some(&leader) {
-                self.leaders.insert(group, leader);
+            if replica.reported_leader.replace(leader) != Some(leader) {
                 let here = replica.raft.is_leader();
                 turn.effects.push(Effect::LeaderChanged { group, leader, here });
             }
@@ -334,10 +339,12 @@ impl<R> Host<R> {
                 replica.show_applied();
                 waiting.extend(replica.waits_for(sync).then_some(group));
             }
-            if replica.is_some_and(|replica| replica.leadership.is_transferring()) {
-                self.transferring.insert(group);
-            } else {
-                self.transferring.remove(&group);
+            let replica = replica.as_deref();
+            for (set, is_in) in [
+                (&mut self.transferring, replica.is_some_and(|it| it.leadership.is_transferring())),
+                (&mut self.unapplied, replica.is_some_and(|it| it.machine.unapplied_bytes() > 0)),
+            ] {
+                _ = if is_in { set.insert(group) } else { set.remove(&group) };
             }
         }
     }
