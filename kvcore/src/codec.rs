@@ -117,16 +117,23 @@ const BYTES_EXPECTED: usize = 128;
 /// Encodes a value of which is known that it needs this level, and about how many bytes it takes.
 #[must_use]
 pub fn encode_from<T: Serialize>(known: Level, value: &T, bytes_expected: usize) -> Vec<u8> {
-    let mut level = known.get();
+    let mut bytes = Vec::with_capacity(bytes_expected);
+    append(&mut bytes, known, value);
+    bytes
+}
+
+/// Appends the encoding of a value that needs at least this level.
+pub fn append<T: Serialize>(bytes: &mut Vec<u8>, known: Level, value: &T) {
+    let (start, mut level) = (bytes.len(), known.get());
     loop {
-        let mut bytes = Vec::with_capacity(bytes_expected);
+        bytes.truncate(start);
         bytes.push(level);
         let (written, wanted) = at_level(level, || {
-            bincode::serde::encode_into_std_write(value, &mut bytes, configuration())
+            bincode::serde::encode_into_std_write(value, bytes, configuration())
         });
         written.expect("encoding plain data into memory cannot fail");
         if wanted == level {
-            return bytes;
+            return;
         }
         level = wanted;
     }
