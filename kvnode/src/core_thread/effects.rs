@@ -10,6 +10,7 @@ use kvcore::event::{Alarm, Refusal};
 use kvcore::message::{Implausible, PeerMessage};
 use kvcore::{Effect, GroupId, Level, Reply};
 use metrics::counter;
+use migration::Plan;
 use placement::NodeId;
 use storage::{Database, StoreHandle, SyncThread};
 
@@ -21,6 +22,7 @@ use crate::core_handle::groups::GroupWriter;
 use crate::identity::admission::Admissions;
 use crate::observability::alarms::Alarms;
 use crate::observability::log_once::LogOnce;
+use crate::pacer::Pacer;
 use crate::rpc::timings::WriteTimings;
 use crate::runtime::clock;
 use crate::snapshot::{CopyControl, SnapshotReceiver};
@@ -40,6 +42,7 @@ pub(super) struct Executor {
     pub alarms: Alarms,
     pub admissions: Admissions,
     pub copies: CopyControl,
+    pub pacer: Pacer,
     pub database: Database,
     /// Messages of the turn, by receiver: they leave together. Receivers stay, their lists go.
     pub outgoing: HashMap<NodeId, Vec<PeerMessage>>,
@@ -139,6 +142,7 @@ impl Executor {
                     limits.bytes_per_second = 0;
                 }
                 self.copies.set(limits);
+                self.pacer.set_moving(state.plans.iter().any(Plan::is_moving));
                 self.view.publish(state);
             }
             Effect::SetAside { group } => {

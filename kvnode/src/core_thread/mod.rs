@@ -125,6 +125,7 @@ impl CoreThread {
             alarms,
             admissions,
             copies,
+            pacer: handle.pacer().clone(),
             database: database.clone(),
             outgoing: HashMap::new(),
             refused: LogOnce::default(),

@@ -9,8 +9,10 @@ use std::time::{Duration, Instant};
 use super::latencies::Latencies;
 
 const MIB: f64 = 1024.0 * 1024.0;
-/// Bytes per second that background work always gets, so that a repair ends under any load.
-const FLOOR: f64 = 32.0 * MIB;
+/// Bytes per second that background work always gets, and the same while replicas move, so that a repair ends soon under
+/// any load.
+const FLOOR: f64 = 12.0 * MIB;
+const URGENT_FLOOR: f64 = 32.0 * MIB;
 /// The rate at which work begins beside clients, and above which it does not pile up credit that it has not used.
 const START: f64 = 64.0 * MIB;
 /// The share of requests that may be slow.
@@ -40,6 +42,8 @@ pub(super) struct Window {
     pub latencies: [Latencies; 2],
     pub timers: Share,
     pub has_clients: bool,
+    /// Whether a transfer or a cut-over waits for background work.
+    pub is_urgent: bool,
 }
 
 /// The rate, and what it follows from.
@@ -48,7 +52,10 @@ pub(super) struct Control {
     /// Bytes per second; none until work begins.
     rate: Option<f64>,
     usual: [Usual; 2],
+    /// What was usual before the work became urgent. Latencies at the higher floor must not count as usual afterwards.
+    usual_before: Option<[Usual; 2]>,
     clients_until: Option<Instant>,
+    urgent_until: Option<Instant>,
     /// When all that was charged is paid off.
     paid_at: Option<Instant>,
     /// Bytes that were charged since the last adjustment, and when that was.
@@ -56,7 +63,7 @@ pub(super) struct Control {
     adjusted_at: Option<Instant>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Usual {
     period: (Latencies, Duration),
     p99s: VecDeque<Duration>,
@@ -90,6 +97,16 @@ impl Control {
         if window.has_clients {
             self.clients_until = Some(now + LINGER);
         }
+        if window.is_urgent {
+            self.urgent_until = Some(now + LINGER);
+        }
+        let is_urgent = self.urgent_until.is_some_and(|until| now < until);
+        let floor = if is_urgent { URGENT_FLOOR } else { FLOOR };
+        if is_urgent {
+            self.usual_before.get_or_insert_with(|| self.usual.clone());
+        } else if let Some(before) = self.usual_before.take() {
+            self.usual = before;
+        }
         let used = std::mem::take(&mut self.bytes) as f64 / length.as_secs_f64().max(0.001);
         let has_worked = used > 0.0 || self.paid_at.is_some_and(|at| now < at);
         let signals = self.usual.iter_mut().zip(&window.latencies);
@@ -97,14 +114,14 @@ impl Control {
         for (usual, latencies) in signals {
             let share = Share { slow: latencies.above(usual.slow_above()), all: latencies.count() };
             slow = slow.max(share.ratio());
-            if self.rate.is_none_or(|rate| rate <= FLOOR && was_paced) {
+            if self.rate.is_none_or(|rate| rate <= floor && was_paced) {
                 usual.learn(latencies, length);
             }
         }
         if let Some(rate) = self.rate.as_mut().filter(|_| was_paced && has_worked) {
             let factor = (1.0 + GAIN * (1.0 - slow / SLOW_SHARE)).max(0.5);
             let is_unused = *rate > START.max(4.0 * used);
-            *rate = (*rate * if is_unused { factor.min(1.0) } else { factor }).max(FLOOR);
+            *rate = (*rate * if is_unused { factor.min(1.0) } else { factor }).max(floor);
         }
         if self.paid_at.is_none_or(|at| at + LINGER <= now) {
             self.rate = None;
@@ -149,12 +166,14 @@ mod tests {
     struct Node {
         control: Control,
         now: Instant,
+        is_urgent: bool,
     }
 
     impl Node {
         /// After some seconds in which writes took so many milliseconds.
         fn used_to(millis: u64) -> Self {
-            let mut node = Self { control: Control::default(), now: Instant::now() };
+            let mut node =
+                Self { control: Control::default(), now: Instant::now(), is_urgent: true };
             (0..50).for_each(|_| node.window(|_| millis));
             node
         }
@@ -164,8 +183,9 @@ mod tests {
             (0..200).for_each(|number| writes.record(Duration::from_millis(millis(number))));
             self.now += WINDOW;
             let latencies = [writes.take(), Latencies::default()];
-            self.control
-                .adjust(&Window { latencies, has_clients: true, ..Window::default() }, self.now);
+            let Self { is_urgent, now, .. } = *self;
+            let window = Window { latencies, has_clients: true, is_urgent, ..Window::default() };
+            self.control.adjust(&window, now);
         }
 
         /// Works for so many windows, in which latency follows from the rate in MiB/s. Returns the last rate.
@@ -204,8 +224,33 @@ mod tests {
     fn it_backs_off_within_half_a_second_but_not_below_the_floor() {
         let mut node = Node::used_to(2);
         assert!(node.work(45, |_, _| 2) > 500.0);
-        assert!((node.work(5, |_, _| 50) - FLOOR / MIB).abs() < 0.01);
-        assert!((node.work(20, |_, _| 50) - FLOOR / MIB).abs() < 0.01);
+        assert!((node.work(5, |_, _| 50) - URGENT_FLOOR / MIB).abs() < 0.01);
+        assert!((node.work(20, |_, _| 50) - URGENT_FLOOR / MIB).abs() < 0.01);
+    }
+
+    #[test]
+    fn the_floor_is_lower_while_no_replica_moves() {
+        let mut node = Node { is_urgent: false, ..Node::used_to(2) };
+        assert!((node.work(25, |_, _| 50) - FLOOR / MIB).abs() < 0.01);
+        node.is_urgent = true;
+        assert!((node.work(1, |_, _| 50) - URGENT_FLOOR / MIB).abs() < 0.01);
+    }
+
+    #[test]
+    fn what_clients_put_up_with_during_a_move_does_not_hold_after_it() {
+        let mut node = Node::used_to(2);
+        let millis = |rate, _| {
+            if rate > 40.0 {
+                90
+            } else if rate > 20.0 {
+                30
+            } else {
+                2
+            }
+        };
+        assert!(node.work(200, millis) > 30.0);
+        node.is_urgent = false;
+        assert!(node.work(30, millis) < 22.0);
     }
 
     #[test]

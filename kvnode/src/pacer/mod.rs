@@ -35,6 +35,8 @@ struct Shared {
     writes: Recorder,
     disk_reads: Recorder,
     has_clients: AtomicBool,
+    has_transfers: AtomicBool,
+    is_moving: AtomicBool,
     control: Mutex<Control>,
     work_began: Notify,
 }
@@ -77,6 +79,17 @@ impl Pacer {
         }
     }
 
+    /// The same for a chunk of a snapshot, which is urgent.
+    pub async fn pace_transfer(&self, bytes: u64) {
+        self.0.has_transfers.store(true, Ordering::Relaxed);
+        self.pace(bytes).await;
+    }
+
+    /// Sets whether a plan is before its cut-over, which makes its digests urgent.
+    pub fn set_moving(&self, is_moving: bool) {
+        self.0.is_moving.store(is_moving, Ordering::Relaxed);
+    }
+
     /// Charges bytes, and blocks the thread for as long as the work is still `wanted`.
     pub fn pace_thread(&self, bytes: u64, wanted: impl Fn() -> bool) {
         let mut pause = self.charge(bytes);
@@ -106,7 +119,10 @@ impl Pacer {
             }
             let latencies = [self.0.writes.take(), self.0.disk_reads.take()];
             let has_clients = self.0.has_clients.swap(false, Ordering::Relaxed);
-            self.control().adjust(&Window { latencies, timers, has_clients }, Instant::now());
+            let is_urgent = self.0.has_transfers.swap(false, Ordering::Relaxed)
+                || self.0.is_moving.load(Ordering::Relaxed);
+            let window = Window { latencies, timers, has_clients, is_urgent };
+            self.control().adjust(&window, Instant::now());
         }
     }
 

@@ -256,7 +256,7 @@ impl Copier {
             let received = chunk.len() as u64;
             installer = self.add(&copy, installer, number, chunk).await?;
             self.tell_taken(&copy, generation, &installer);
-            self.parts.core.pacer().pace(received).await;
+            self.parts.core.pacer().pace_transfer(received).await;
         }
         drop(fetched);
         let bytes = installer.bytes();

@@ -138,7 +138,7 @@ impl SnapshotSource {
                 answerer.answer(PeerAnswer::Chunk(self.fault.apply(chunk.bytes)));
                 self.core.hint(Event::SnapshotProgress { group, to, bytes: chunk.end });
                 // The permit is still held, so the next read waits.
-                self.core.pacer().pace(sent).await;
+                self.core.pacer().pace_transfer(sent).await;
             }
             Ok(Err(error @ (ChunkError::NoSnapshot(_) | ChunkError::NoChunk { .. }))) => {
                 let partition = group.label();
