@@ -188,10 +188,11 @@ fn plan_lines(status: &ClusterStatus) -> String {
     let paused = if plan.paused { ", paused" } else { "" };
     let stages: Vec<String> =
         plan.stages.iter().map(|(stage, count)| format!("{count} {stage}")).collect();
-    let is_switching =
-        |stage: &MoveStage| matches!(stage, MoveStage::Swapping | MoveStage::Blocked);
+    let has = |stage| plan.stages.contains_key(&stage);
     let phase = match plan.phase {
-        PlanPhase::Published if !plan.stages.keys().any(is_switching) => "in effect".to_owned(),
+        PlanPhase::Published if has(MoveStage::Swapping) => "taking effect".to_owned(),
+        PlanPhase::Published if has(MoveStage::Blocked) => "partly in effect".to_owned(),
+        PlanPhase::Published => "in effect".to_owned(),
         phase => phase.to_string(),
     };
     let (id, stages) = (plan.id, stages.join(", "));
