@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -28,6 +29,15 @@ const ABSENCE: Duration = Duration::from_millis(1500);
 const PACE: Duration = Duration::from_millis(20);
 /// Keys that are written and deleted again in every cell.
 const DOOMED: usize = 40;
+
+/// Nodes that are not upgraded.
+#[derive(Clone, Debug)]
+pub struct Older {
+    /// `kvnode-faults` of an earlier release.
+    pub program: PathBuf,
+    /// Their numbers, from 1. The fourth node joins and leaves, and shares its zone with the first.
+    pub nodes: Vec<usize>,
+}
 
 /// What the plan does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -166,8 +176,8 @@ pub fn part_of(cells: &[Cell], part: usize, parts: usize) -> Vec<Cell> {
 ///
 /// # Errors
 /// At the first cell after which something is not as it must be.
-pub async fn run(cells: &[Cell]) -> anyhow::Result<Vec<String>> {
-    let mut stage = Stage::open().await?;
+pub async fn run(cells: &[Cell], older: Option<&Older>) -> anyhow::Result<Vec<String>> {
+    let mut stage = Stage::open(older).await?;
     let mut lines = Vec::new();
     for (round, cell) in cells.iter().enumerate() {
         stage.bring_to_start_of(cell.operation).await?;
@@ -201,10 +211,19 @@ struct Stage {
 }
 
 impl Stage {
-    async fn open() -> anyhow::Result<Self> {
+    async fn open(older: Option<&Older>) -> anyhow::Result<Self> {
         let hold_file = HoldFile::new("")?;
-        let mut cluster = Cluster::start(hold_file.options()?).await?;
+        let mut options = hold_file.options()?;
+        let newer = older.and_then(|older| options.program.replace(older.program.clone()));
+        let mut cluster = Cluster::start(options).await?;
         let guest = cluster.add_spare("z1").await?;
+        if let Some((older, newer)) = older.zip(newer) {
+            for node in (0..=guest).filter(|node| !older.nodes.contains(&(node + 1))) {
+                cluster.node(node).terminate(READY_DEADLINE).await?;
+                cluster.node(node).set_program(&newer);
+                cluster.restart(node).await?;
+            }
+        }
         Ok(Self {
             cluster,
             ledgers: Vec::new(),

@@ -15,7 +15,7 @@ async fn killed_in_any_stage_a_plan_ends_by_itself_and_loses_nothing() -> anyhow
     let all = cells();
     let chosen = part_of(&all, part, PARTS);
     ensure!(chosen.len() >= all.len() / PARTS - 1);
-    let lines = run(&chosen).await?;
+    let lines = run(&chosen, None).await?;
     ensure!(lines.len() == chosen.len());
     Ok(())
 }
