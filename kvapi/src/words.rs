@@ -75,7 +75,7 @@ impl PlanPreview {
         cautions.extend(self.warnings.iter().map(|it| format!("{} ({})", it.detail, it.code)));
         if !self.silent.is_empty() {
             let names = self.silent.join(", ");
-            cautions.push(format!("no response from {names}: the sizes above exclude that data"));
+            cautions.push(format!("no response from {names}, so the sizes above may be too low"));
         }
         cautions
     }

@@ -99,8 +99,6 @@ pub enum Event<R> {
         group: GroupId,
         /// The node of the replica that takes it.
         to: NodeId,
-        /// Bytes of the snapshot up to the end of that chunk, in this attempt or an earlier one.
-        bytes: u64,
     },
     /// A chunk of the snapshot that this node takes has arrived and is kept.
     SnapshotTaken {

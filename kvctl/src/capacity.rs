@@ -6,12 +6,14 @@ use crate::output::bytes;
 const PARTITIONS_PER_NODE: u32 = 30;
 /// A replica is moved and repaired as a whole.
 const PARTITION_BYTES_MAX: u64 = 10 << 30;
-/// The balance of so few nodes is no reason to move to another cluster.
+/// The balance of so few nodes is no reason to move to another cluster, as long as each can lead a partition.
 const SMALL_CLUSTER: u32 = 8;
+/// Even one partition uses so many nodes.
+const REPLICAS: u32 = 3;
 
 fn limits(partitions: u32) -> (u32, u64) {
     (
-        (partitions / PARTITIONS_PER_NODE).max(SMALL_CLUSTER),
+        (partitions / PARTITIONS_PER_NODE).max(partitions.clamp(REPLICAS, SMALL_CLUSTER)),
         u64::from(partitions) * PARTITION_BYTES_MAX,
     )
 }
@@ -50,8 +52,10 @@ mod tests {
         );
         assert_eq!(outgrown(256, 8, 2560 << 30), None);
         assert_eq!(outgrown(16, 6, 0), None);
-        for (nodes, data) in [(9, 0), (3, 2561 << 30)] {
-            assert!(outgrown(256, nodes, data).is_some_and(|it| it.contains("`kvctl mirror`")));
+        for (partitions, nodes, data) in [(256, 9, 0), (256, 3, 2561 << 30), (2, 6, 0)] {
+            assert!(
+                outgrown(partitions, nodes, data).is_some_and(|it| it.contains("`kvctl mirror`"))
+            );
         }
     }
 }

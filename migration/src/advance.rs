@@ -368,10 +368,13 @@ fn progress(
         return None;
     }
     let moved = copy.bytes_done.saturating_sub(known.bytes_done);
-    // The total is an estimate until the transfer ends.
-    let bytes_total = if copy.bytes_total > 0 { copy.bytes_total } else { known.bytes_total };
+    // The total is an estimate until the transfer ends, and a transfer may start over. A new leader knows of none.
+    let (bytes_done, bytes_total) = match copy.bytes_total {
+        0 => (known.bytes_done, known.bytes_total),
+        total => (copy.bytes_done, total),
+    };
     let next = Progress {
-        bytes_done: copy.bytes_done.max(known.bytes_done).min(bytes_total),
+        bytes_done: bytes_done.min(bytes_total),
         bytes_total,
         bytes_per_second: moved.saturating_mul(1000) / since.max(1),
         failures: copy.failures,

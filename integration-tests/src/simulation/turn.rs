@@ -460,7 +460,7 @@ impl World {
             (Some(source), Some(file)) => {
                 let bytes = bytes_until(&copying, copying.chunks + 1);
                 let to = self.nodes[number].id;
-                self.tell(source, Event::SnapshotProgress { group, to, bytes });
+                self.tell(source, Event::SnapshotProgress { group, to });
                 self.tell(number, Event::SnapshotTaken { group, generation, bytes });
                 let skip = copying.chunks as usize * CHUNK_RECORDS;
                 let RecordMap { records, system } = file;

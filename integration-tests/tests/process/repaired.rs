@@ -136,7 +136,7 @@ async fn partitions_without_a_majority_keep_no_other_from_being_repaired() -> an
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_comes_and_goes_moves_nothing_and_without_a_place_for_copies_it_is_said()
 -> anyhow::Result<()> {
-    let cluster = Cluster::start(ClusterOptions::default()).await?;
+    let mut cluster = Cluster::start(ClusterOptions::default()).await?;
     repair_after(&cluster, "8s").await?;
     let lost = cluster.node(2);
     for _ in 0..3 {
@@ -163,8 +163,15 @@ async fn a_node_that_comes_and_goes_moves_nothing_and_without_a_place_for_copies
     })
     .await?;
     ensure!(told.contains("n3") && told.contains("kvctl join"), "{told}");
+    cluster.add_spare("z3").await?;
+    wait_for("the alarm to name the spare", READY_DEADLINE, async || {
+        let check = kvctl(&cluster, &["check"]).await.map_err(|error| error.to_string())?;
+        let text = String::from_utf8_lossy(&check.stdout).into_owned();
+        text.contains("`kvctl join n4 --now`. Automatic").then_some(()).ok_or(text)
+    })
+    .await?;
     ensure!(plans(&cluster, 0).await?.is_empty(), "nobody can take the copies");
-    lost.start()?;
+    cluster.node(2).start()?;
     cluster.wait_node_ready(2).await?;
     wait_check(&cluster, PLAN_DEADLINE).await?;
     cluster.finish()

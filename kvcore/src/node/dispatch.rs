@@ -145,13 +145,12 @@ impl<R> Parts<R> {
                     replica.snapshot_built(snapshot, turn);
                 }
             }
-            Event::SnapshotProgress { group, to, bytes } => {
+            Event::SnapshotProgress { group, to } => {
                 if let Some(replica) = self.touch(group) {
                     replica.transfers.chunk_served(
                         &replica.raft,
                         &mut replica.offers,
                         to,
-                        bytes,
                         turn.now,
                     );
                 }

@@ -422,7 +422,7 @@ fn digests(told: &Migrations) -> Line {
         (0, left) => format!("{} not verified yet", count(left, "move")),
         (compared, left) => {
             format!(
-                "{compared} of {} checked again after the cutover so far, no mismatches",
+                "all replicas matched after {compared} of {}; the rest are not compared yet",
                 count(compared + left, "move")
             )
         }

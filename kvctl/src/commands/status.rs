@@ -188,10 +188,10 @@ fn plan_lines(status: &ClusterStatus) -> String {
     let paused = if plan.paused { ", paused" } else { "" };
     let stages: Vec<String> =
         plan.stages.iter().map(|(stage, count)| format!("{count} {stage}")).collect();
-    let has = |stage| plan.stages.contains_key(&stage);
     let phase = match plan.phase {
-        PlanPhase::Published if has(MoveStage::Swapping) => "taking effect".to_owned(),
-        PlanPhase::Published if has(MoveStage::Blocked) => "partly in effect".to_owned(),
+        PlanPhase::Published if plan.stages.contains_key(&MoveStage::Swapping) => {
+            "taking effect".to_owned()
+        }
         PlanPhase::Published => "in effect".to_owned(),
         phase => phase.to_string(),
     };

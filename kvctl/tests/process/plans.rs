@@ -75,7 +75,7 @@ FROM  TO  REPLICAS  DATA
 n1    n4  8         8.00 MiB
 
 warning      zone z2 holds more (uneven-zones)
-warning      no response from n3: the sizes above exclude that data
+warning      no response from n3, so the sizes above may be too low
 during plan  any one node can fail without interrupting the service
 ";
 

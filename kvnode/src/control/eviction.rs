@@ -38,7 +38,7 @@ pub(crate) struct Evictor {
 impl Evictor {
     /// Looks after the cluster for as long as the node runs.
     pub async fn run(self) {
-        let mut timers = EvictionTimers::default();
+        let (mut timers, mut trouble) = (EvictionTimers::default(), None);
         loop {
             clock::next_second().await;
             let Some(view) = self.view.load() else { continue };
@@ -46,6 +46,7 @@ impl Evictor {
             timers.observe(&view.state, self.view.age().unwrap_or_default(), now);
             let group0 = self.groups.load().get(GroupId::CLUSTER).cloned();
             if !group0.is_some_and(|group| group.leads_here) {
+                trouble = None;
                 self.alarms.set_standing(Standing::Unrepaired, None);
                 continue;
             }
@@ -54,16 +55,16 @@ impl Evictor {
                 // It is looked at again a second later.
                 let _ = self.router.cluster(command, Instant::now() + ANSWER_TIMEOUT).await;
             }
-            let trouble = match timers.decide(&view.state, now) {
+            trouble = match timers.decide(&view.state, now) {
                 Eviction::None => None,
-                Eviction::RetryLater => continue,
+                Eviction::RetryLater => trouble,
                 Eviction::Blocked(nodes, obstacle) => Some((nodes, obstacle.to_string())),
                 Eviction::Due(changes) => {
                     let nodes = changes.iter().filter_map(Change::lost).collect();
                     self.evict(&view, changes).await.err().map(|reason| (nodes, reason))
                 }
             };
-            self.tell(&view, trouble);
+            self.tell(&view, trouble.as_ref());
         }
     }
 
@@ -87,28 +88,39 @@ impl Evictor {
     }
 
     /// Raises the alarm that copies are not restored, and logs it once; or ends it.
-    fn tell(&self, view: &View, trouble: Option<(BTreeSet<NodeId>, String)>) {
+    fn tell(&self, view: &View, trouble: Option<&(BTreeSet<NodeId>, String)>) {
         let Some((nodes, reason)) = trouble else {
             self.alarms.set_standing(Standing::Unrepaired, None);
             return;
         };
         let names = all_of(nodes.iter().map(|node| name_of(view, *node)));
-        let reason = with_names(&reason, view);
-        let (lost, help) = match nodes.iter().any(|node| view.state.is_barred(*node)) {
-            true => (
-                format!("{names} will not come back"),
-                "Join a spare with `kvctl join SPARE --now`".to_owned(),
-            ),
-            false => (
-                format!("{names} has been down for too long"),
-                format!(
-                    "Restart {names}, or join a spare in the same zone with `kvctl join SPARE --now`"
-                ),
-            ),
+        let reason = with_names(reason, view);
+        let state = &view.state;
+        let is_replaced =
+            |node: &NodeId| state.successor(*node).is_some_and(|it| !state.is_down(it));
+        let spare = nodes.iter().find_map(|node| spare_beside(view, *node));
+        let spare = spare.map_or("SPARE".to_owned(), |spare| name_of(view, spare));
+        let join = format!("`kvctl join {spare} --now`");
+        let is_barred = nodes.iter().any(|node| state.is_barred(*node));
+        let lost = if is_barred { "will not come back" } else { "has been down for too long" };
+        let help = match nodes.iter().find(|node| is_replaced(node)) {
+            Some(node) => format!("Replace it with `kvctl replace {} --now`", name_of(view, *node)),
+            None if is_barred => format!("Join a spare with {join}"),
+            None => format!("Restart {names}, or join a spare in the same zone with {join}"),
         };
-        let detail = format!("{lost}. {help}. Automatic repair is not possible, because {reason}");
+        let detail =
+            format!("{names} {lost}. {help}. Automatic repair is not possible, because {reason}");
         if self.alarms.set_standing(Standing::Unrepaired, Some(detail.clone())) {
             tracing::warn!(node = %names, "{detail}");
         }
     }
+}
+
+/// A spare that is up in a node's zone, and is not there to replace another.
+fn spare_beside(view: &View, node: NodeId) -> Option<NodeId> {
+    let (state, zone) = (&view.state, &view.node(node)?.registration.zone);
+    let is_spare =
+        |id: NodeId| !state.is_needed(id) && !state.is_down(id) && state.predecessor(id).is_none();
+    let mut nodes = state.nodes.iter();
+    nodes.find(|(id, it)| it.registration.zone == *zone && is_spare(**id)).map(|(id, _)| *id)
 }

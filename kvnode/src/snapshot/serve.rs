@@ -136,7 +136,7 @@ impl SnapshotSource {
                 budget.throttle.charge(sent);
                 counter!("ringkv_snapshot_sent_bytes_total").increment(sent);
                 answerer.answer(PeerAnswer::Chunk(self.fault.apply(chunk.bytes)));
-                self.core.hint(Event::SnapshotProgress { group, to, bytes: chunk.end });
+                self.core.hint(Event::SnapshotProgress { group, to });
                 // The permit is still held, so the next read waits.
                 self.core.pacer().pace_transfer(sent).await;
             }

@@ -134,7 +134,7 @@ pub fn plan(view: &View, plan: &Plan) -> PlanRecord {
         eta_ms: copied.eta_ms,
         copies_min: plan.copies_min,
         signals: plan.signals.map(|it| signals(view, &it)),
-        moves: plan.numbered().map(|(id, it)| move_record(view, id, it)).collect(),
+        moves: plan.numbered().map(|(id, it)| move_record(view, plan, id, it)).collect(),
     }
 }
 
@@ -277,7 +277,8 @@ fn signals(view: &View, signals: &Signals) -> SignalsRecord {
     }
 }
 
-fn move_record(view: &View, id: MoveId, moved: &Move) -> MoveRecord {
+fn move_record(view: &View, plan: &Plan, id: MoveId, moved: &Move) -> MoveRecord {
+    let is_paused = plan.paused || view.state.settings.copy_rate(&plan.changes) == 0;
     let name = |member: Option<migration::Member>| member.map(|member| name_of(view, member.node));
     let reason = match &moved.stage {
         Stage::Blocked { reason, .. } => Some(with_names(reason, view)),
@@ -296,9 +297,9 @@ fn move_record(view: &View, id: MoveId, moved: &Move) -> MoveRecord {
         since: moved.since_ms,
         bytes_done: moved.progress.bytes_done,
         bytes_total: moved.progress.bytes_total,
-        bytes_per_second: moved.progress.bytes_per_second,
+        bytes_per_second: if is_paused { 0 } else { moved.progress.bytes_per_second },
         eta_ms: match moved.stage {
-            Stage::Running(Step::Copying) if moved.progress.bytes_total > 0 => {
+            Stage::Running(Step::Copying) if moved.progress.bytes_total > 0 && !is_paused => {
                 let progress = &moved.progress;
                 eta_ms(progress.bytes_done, progress.bytes_total, progress.bytes_per_second)
             }
@@ -332,7 +333,7 @@ pub fn why_partition(
             let told = explain(view, plan, it, reports);
             moves.push(Why {
                 plan: plan.id.get(),
-                record: move_record(view, id, it),
+                record: move_record(view, plan, id, it),
                 reason: told.reason,
                 command: told.command,
             });

@@ -48,3 +48,22 @@ fn a_comparison_verifies_a_copy_only_if_it_is_recent_and_leaves_nobody_out() {
         assert_eq!(gate.is_some(), verifies, "{watermark}, {changed_at}, {asked:?}");
     }
 }
+
+#[test]
+fn progress_goes_back_when_a_transfer_starts_over_but_not_under_a_new_leader() {
+    let mut observed = Bench::new(&[1, 2, 3, 4], &[]).observed;
+    let owners = [1, 2, 3].map(member);
+    let (staying, down) = (&owners[..2], &BTreeSet::new());
+    let standing = Standing { owners: &owners, staying, down, grace_over: false, now_ms: 5000 };
+    let mut subject = Move::new(PartitionId::new(0), Some(member(4)), Some(member(3)), 0);
+    subject.stage = Stage::Running(Step::Copying);
+    (subject.progress.bytes_done, subject.progress.bytes_total) = (500, 700);
+    for (reported, recorded) in [((8, 700), Some(8)), ((0, 0), None)] {
+        for it in &mut observed.followers {
+            (it.matched, it.copying) = (LogIndex(0), true);
+            (it.copy.bytes_done, it.copy.bytes_total) = reported;
+        }
+        let progress = next_advance(&subject, &observed, &standing).progress;
+        assert_eq!(progress.map(|it| it.bytes_done), recorded);
+    }
+}

@@ -65,8 +65,6 @@ pub enum ChunkError {
 pub struct PlacedChunk {
     /// The chunk.
     pub bytes: Bytes,
-    /// Bytes of the snapshot's chunks up to the end of this one.
-    pub end: u64,
     /// Whether none follows it.
     pub last: bool,
 }
@@ -99,8 +97,6 @@ struct Start {
     section: Section,
     /// The first stored key; none at the start of a section.
     key: Option<Vec<u8>>,
-    /// Bytes of the chunks before.
-    offset: u64,
 }
 
 impl Snapshots {
@@ -186,7 +182,7 @@ impl Snapshots {
             generation: record.generation,
             chunk_bytes: self.database.settings().snapshot_chunk_bytes,
             is_streamed,
-            starts: vec![Start { section: Section::Records, key: None, offset: 0 }],
+            starts: vec![Start { section: Section::Records, key: None }],
             ahead: BTreeMap::new(),
         };
         let manifest = SnapshotManifest {
@@ -242,24 +238,19 @@ impl Source {
         }
         if self.starts.get(index).is_none_or(|start| start.section == Section::End) {
             // A receiver requests a few chunks before it sees that the stream has ended.
-            let (bytes, end) = (ChunkWriter::new(id, number, 0).finish(), self.next_start().offset);
-            let beyond = PlacedChunk { bytes, end, last: true };
+            let beyond =
+                PlacedChunk { bytes: ChunkWriter::new(id, number, 0).finish(), last: true };
             return self.is_streamed.then_some(beyond).ok_or(ChunkError::NoChunk { id, number });
         }
         let bytes = match self.ahead.remove(&index) {
             Some(bytes) => bytes,
             None => self.read(index)?,
         };
-        let next = &self.starts[index + 1];
-        Ok(PlacedChunk { bytes, end: next.offset, last: next.section == Section::End })
-    }
-
-    fn next_start(&self) -> &Start {
-        self.starts.last().expect("the first chunk has a start")
+        Ok(PlacedChunk { bytes, last: self.starts[index + 1].section == Section::End })
     }
 
     fn next_section(&self) -> Section {
-        self.next_start().section
+        self.starts.last().expect("the first chunk has a start").section
     }
 
     /// Reads a chunk whose start is known, and notes the start of the next one.
@@ -284,7 +275,7 @@ impl Source {
         drop(rows);
         let bytes = chunk.finish();
         if index + 1 == self.starts.len() {
-            let next = Start { section, key, offset: start.offset + bytes.len() as u64 };
+            let next = Start { section, key };
             self.starts.push(if self.is_streamed { next } else { self.skip_empty(next)? });
         }
         Ok(bytes)
@@ -298,7 +289,7 @@ impl Source {
                 break;
             }
             self.point.check_end(&rows, "reading a partition")?;
-            start = Start { section: start.section.next(), key: None, ..start };
+            start = Start { section: start.section.next(), key: None };
         }
         Ok(start)
     }

@@ -211,22 +211,14 @@ impl Transfers {
         self.publish_wishes(raft, now);
     }
 
-    /// A replica took a chunk of a snapshot from this node.
-    pub fn chunk_served(
-        &mut self,
-        raft: &RaftGroup,
-        offers: &mut Offers,
-        to: NodeId,
-        bytes: u64,
-        now: Time,
-    ) {
+    /// A replica took a chunk of a snapshot from this node. It requests chunks ahead, so only it knows how far it is.
+    pub fn chunk_served(&mut self, raft: &RaftGroup, offers: &mut Offers, to: NodeId, now: Time) {
         let members = &raft.configuration().members;
         let replica = members.iter().find(|member| member.node == to).map(|it| it.replica);
         let copies = &mut self.by_replica;
         match replica.and_then(|replica| copies.get_mut(&replica)) {
             Some(copy) if copy.phase == Phase::Taking => {
                 copy.heard = now;
-                copy.bytes_done = bytes.min(copy.bytes_total);
                 let index = copy.index;
                 offers.note_used(index, now);
             }

@@ -260,7 +260,7 @@ fn moves_that_were_not_compared_yet_are_not_said_to_agree() {
     let line = digests(&told(&[plan(1, "published", half)]));
     assert_eq!(
         seen(&line),
-        (Verdict::Pass, "1 of 2 moves checked again after the cutover so far, no mismatches")
+        (Verdict::Pass, "all replicas matched after 1 of 2 moves; the rest are not compared yet")
     );
 }
 

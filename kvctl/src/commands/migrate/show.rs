@@ -1,7 +1,7 @@
 //! `kvctl migrate show`: a plan with its moves.
 
 use comfy_table::Cell;
-use kvapi::plans::{GateRecord, MoveRecord, MoveStage, PlanRecord, SignalsRecord};
+use kvapi::plans::{GateRecord, MoveRecord, MoveStage, PlanPhase, PlanRecord, SignalsRecord};
 
 use super::{find, purpose};
 use crate::exit::Failure;
@@ -114,8 +114,11 @@ fn remark(it: &MoveRecord) -> String {
 }
 
 fn summary(plan: &PlanRecord) -> String {
-    let phase =
-        if plan.paused { format!("{} (paused)", plan.phase) } else { plan.phase.to_string() };
+    let phase = match plan.phase {
+        phase if plan.paused => format!("{phase} (paused)"),
+        phase @ PlanPhase::Moving if plan.copies_paused => format!("{phase} (transfers paused)"),
+        phase => phase.to_string(),
+    };
     let epochs = match plan.epoch {
         Some(epoch) => format!("{} -> {epoch}", plan.base_epoch),
         None => format!("{}, the new ring is not published", plan.base_epoch),

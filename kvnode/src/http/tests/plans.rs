@@ -560,6 +560,11 @@ async fn moves_are_told_with_their_progress_and_what_they_wait_for() {
     );
     assert_eq!(first["last_error"], "the connection was reset");
 
+    operator.post("/v1/admin/migrations/order", json!({ "order": "pause" })).await;
+    let paused = &operator.get("/v1/admin/migrations").await["plans"][0]["moves"][0];
+    assert_eq!((&paused["bytes_per_second"], &paused["eta_ms"]), (&json!(0), &Value::Null));
+    operator.post("/v1/admin/migrations/order", json!({ "order": "resume" })).await;
+
     let down = Obstacle::TargetDown(NodeId::from_u128(4));
     operator.advance(Step::Copying, Advance::to(Transition::Block(down))).await;
     let blocked = operator.get(why).await;
