@@ -241,7 +241,7 @@ impl Profile {
             order_every: 20 * MILLIS..300 * MILLIS,
             deeds: Deeds {
                 strike_move: 4,
-                kill_joint_leader: 30,
+                kill_joint_leader: 45,
                 power: 2,
                 break_copy: 8,
                 cut_one_way: 2,
@@ -291,7 +291,7 @@ impl Profile {
                 cut_one_way: 3,
                 stall: 2,
                 break_copy: 6,
-                kill_joint_leader: 16,
+                kill_joint_leader: 24,
                 strike_move: 12,
                 ..Deeds::default()
             },
