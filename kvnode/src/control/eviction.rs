@@ -109,7 +109,7 @@ impl Evictor {
             None => format!("Restart {names}, or join a spare in the same zone with {join}"),
         };
         let detail =
-            format!("{names} {lost}. {help}. Automatic repair is not possible, because {reason}");
+            format!("{names} {lost}. {help}. Automatic repair has failed so far, because {reason}");
         if self.alarms.set_standing(Standing::Unrepaired, Some(detail.clone())) {
             tracing::warn!(node = %names, "{detail}");
         }

@@ -60,7 +60,7 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
         entry(
             "imbalance",
             &format!(
-                "replicas {:.2} -> {:.2}, primaries {:.2} -> {:.2} (fullest / average)",
+                "replicas {:.2} -> {:.2}, primaries {:.2} -> {:.2} (1.00 is even)",
                 before.copies_max_over_mean,
                 after.copies_max_over_mean,
                 before.primaries_max_over_mean,
