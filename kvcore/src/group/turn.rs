@@ -46,6 +46,8 @@ pub(crate) struct Turn<'a, R> {
     pub muted: bool,
     /// During a tick: a sync has taken so long that the node should lead nothing.
     pub is_disk_stalled: bool,
+    /// During a tick: the disk stalls, and its last syncs were slow too. Otherwise it hangs all of a sudden.
+    pub is_disk_slow: bool,
     /// Whether this is the tick with which idle groups send their heartbeats. All that is periodic leaves with it, so
     /// that an idle node and its peers wake seldom.
     pub is_pulse: bool,

@@ -246,6 +246,7 @@ impl<R> Core<R> {
             after_sync: Vec::new(),
             muted: parts.disk.waiting(now) >= settings.scaled(settings.disk_stall) * 2,
             is_disk_stalled: false,
+            is_disk_slow: false,
             is_pulse: false,
         };
 

@@ -52,8 +52,9 @@ impl<R> Parts<R> {
 
     /// Advances the replicas by so many Raft ticks, and does the periodic work.
     pub fn tick(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
-        turn.is_disk_stalled =
-            self.disk.waiting(turn.now) >= turn.settings.scaled(turn.settings.disk_stall);
+        let stall = turn.settings.scaled(turn.settings.disk_stall);
+        turn.is_disk_stalled = self.disk.waiting(turn.now) >= stall;
+        turn.is_disk_slow = turn.is_disk_stalled && self.disk.typical(turn.now) >= stall / 4;
         turn.effects.extend(self.group0_answer.take_if(|_| turn.is_pulse));
         self.control.host.tick_replicas(ticks, turn);
         let backlog = self.shard.tick_replicas(ticks, turn);

@@ -38,6 +38,24 @@ fn others_take_over_within_two_seconds_when_a_leaders_sync_hangs() {
 }
 
 #[test]
+fn a_leader_whose_sync_hangs_hands_over_to_nodes_whose_disks_have_recovered() {
+    let mut stage = Stage::of(3, 0);
+    let leader = stage.leader();
+    for follower in stage.followers() {
+        stage.world.stall(follower, 1200 * MILLIS);
+        stage.write(leader, "k", "1");
+        stage.run(2 * SECONDS);
+    }
+    assert_eq!(stage.leader(), leader);
+    stage.world.stall(leader, 20 * SECONDS);
+    stage.put(leader, "k", "2");
+    stage.within(TAKE_OVER / 2, "a new leader without an election timeout", |world| {
+        serving_leader(world, group()).is_some_and(|it| it != leader)
+    });
+    stage.ends_well();
+}
+
+#[test]
 fn a_replica_that_cannot_read_a_record_gives_way_and_takes_all_data_anew() {
     for is_leader in [true, false] {
         let mut stage = Stage::of(3, 0);

@@ -43,7 +43,7 @@ impl<R> Host<R> {
             // Where all disks are slow, leaderships would go round and round.
             let is_better = |node| {
                 self.is_handing_over
-                    || !(turn.is_disk_stalled && self.peers.has_stalled(node, turn.now))
+                    || !(turn.is_disk_slow && self.peers.has_stalled(node, turn.now))
             };
             let node_of = |id| replica.raft.node_of(id).filter(|node| is_better(*node));
             let fit = |id| node_of(id).is_some_and(|node| self.peers.is_fit(node, turn.now));
