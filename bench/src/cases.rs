@@ -84,7 +84,7 @@ impl Sizes {
         overwritten_bytes: 2 << 30,
         overwrite: Duration::from_secs(600),
         joined_bytes: 2 << 30,
-        background_bytes: 1 << 30,
+        background_bytes: 512 << 20,
         aftermath: Duration::from_secs(60),
         listed_keys: 1_000_000,
     };

@@ -242,6 +242,7 @@ impl RingkvClient {
     }
 
     fn table(&mut self, routes: &Routes) -> Arc<RouteTable> {
+        routes.note_use();
         let generation = routes.generation.load(Ordering::Acquire);
         match &self.table {
             Some((known, table)) if *known == generation => Arc::clone(table),

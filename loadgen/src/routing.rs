@@ -22,6 +22,8 @@ pub struct Routes {
     pub(super) table: Mutex<Arc<RouteTable>>,
     /// Some node has a newer ring.
     pub(super) is_outdated: AtomicBool,
+    /// A request was routed since the last refresh.
+    is_used: AtomicBool,
 }
 
 impl Routes {
@@ -31,6 +33,14 @@ impl Routes {
             generation: AtomicU64::new(1),
             table: Mutex::new(table),
             is_outdated: AtomicBool::new(false),
+            is_used: AtomicBool::new(false),
+        }
+    }
+
+    /// Notes that a request is routed. Reading first keeps the workers from fighting over a cache line.
+    pub(super) fn note_use(&self) {
+        if !self.is_used.load(Ordering::Relaxed) {
+            self.is_used.store(true, Ordering::Relaxed);
         }
     }
 
@@ -107,13 +117,15 @@ async fn renew(client: Client, routes: Arc<Routes>, is_over: Arc<AtomicBool>) {
     }
 }
 
-/// Renews routes now and then, and soon after a node showed a newer ring.
+/// Renews routes now and then while they are used, and soon after a node showed a newer ring.
 async fn keep_renewing(client: Client, routes: Arc<Routes>) {
     let mut renewed = Instant::now();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let is_outdated = routes.is_outdated.swap(false, Ordering::Relaxed);
-        if !is_outdated && renewed.elapsed() < REFRESH_INTERVAL {
+        let is_due =
+            renewed.elapsed() >= REFRESH_INTERVAL && routes.is_used.swap(false, Ordering::Relaxed);
+        if !is_outdated && !is_due {
             continue;
         }
         renewed = Instant::now();
