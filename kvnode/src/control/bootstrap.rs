@@ -270,3 +270,34 @@ impl Acceptor {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::transport::tests::support::{
+        CLUSTER, Manner, Recorder, registration, socket, state, wait_for,
+    };
+    use crate::view::ViewHandle;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_founder_that_misses_a_handshake_is_dialled_again() {
+        let (socket, address) = socket().await;
+        let founders = [registration(1, "127.0.0.1:1"), registration(2, &address)];
+        let state = state(CLUSTER, founders.to_vec());
+        let [first, second] = founders.map(|it| LocalNode::new(it, None, ViewHandle::new()));
+        let registration = second.registration().clone();
+        let candidate = Candidate { address, registration, level: Level::NEWEST, member: None };
+        let founder = Recorder::new(second, Manner::Silent);
+        let accept_late = async {
+            let _unanswered = socket.accept().await.unwrap();
+            drop(socket.accept().await.unwrap());
+            let listener = founder.listen(socket);
+            wait_for("the request", || !founder.held.lock().unwrap().is_empty()).await;
+            let (_, answerer) = founder.held.lock().unwrap().remove(0);
+            answerer.answer(PeerAnswer::FoundingAccepted);
+            Ok(listener)
+        };
+        let peers = Peers::new(first);
+        tokio::try_join!(accept_at(&peers, &candidate, &state, 2), accept_late).unwrap();
+    }
+}
