@@ -422,7 +422,7 @@ fn digests(told: &Migrations) -> Line {
         (0, left) => format!("{} not verified yet", count(left, "move")),
         (compared, left) => {
             format!(
-                "all replicas matched after {compared} of {}; the rest are not compared yet",
+                "{compared} of {} verified, no mismatches; {left} pending",
                 count(compared + left, "move")
             )
         }

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 
 use super::layout::{DevNode, Layout, Manifest};
 use super::{process, wait};
+use crate::capacity;
 use crate::exit::{Exit, Failure};
 use crate::interrupts::Interrupts;
 use crate::output::{self, Format, note};
@@ -155,6 +156,10 @@ async fn found_unless_founded(
     match client.init(&request).await {
         Ok(answer) => {
             note(&format!("initialised cluster {}, epoch {}", answer.cluster_id, answer.epoch));
+            if capacity::outgrown(manifest.partitions, founders.len(), 0).is_some() {
+                let suits = capacity::describe(manifest.partitions);
+                note(&format!("note: {suits}; use --partitions for a larger cluster"));
+            }
             Ok(())
         }
         Err(ClientError::Problem(problem)) if problem.code == ProblemCode::AlreadyInitialised => {

@@ -39,9 +39,14 @@ impl Evictor {
     /// Looks after the cluster for as long as the node runs.
     pub async fn run(self) {
         let (mut timers, mut trouble) = (EvictionTimers::default(), None);
+        let mut epoch = self.view.epoch();
         loop {
             clock::next_second().await;
             let Some(view) = self.view.load() else { continue };
+            if std::mem::replace(&mut epoch, view.epoch()) != view.epoch() {
+                // Its reason and its advice were for the previous ring.
+                trouble = None;
+            }
             let now = clock::now();
             timers.observe(&view.state, self.view.age().unwrap_or_default(), now);
             let group0 = self.groups.load().get(GroupId::CLUSTER).cloned();
@@ -108,8 +113,7 @@ impl Evictor {
             None if is_barred => format!("Join a spare with {join}"),
             None => format!("Restart {names}, or join a spare in the same zone with {join}"),
         };
-        let detail =
-            format!("{names} {lost}. {help}. Automatic repair has failed so far, because {reason}");
+        let detail = format!("{names} {lost}. {help}. Automatic repair is blocked: {reason}");
         if self.alarms.set_standing(Standing::Unrepaired, Some(detail.clone())) {
             tracing::warn!(node = %names, "{detail}");
         }

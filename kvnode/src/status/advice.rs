@@ -142,6 +142,10 @@ fn restart(
             let disks = if down.len() == 1 { "its disk is" } else { "their disks are" };
             format!("{start}; if {disks} lost, `kvctl recover`")
         }
+        _ if down.len() == 1 && view.state.maintenance.contains(&first.id) => format!(
+            "{name} is in maintenance: when you are done, start it and run `kvctl node \
+             maintenance off {name}`"
+        ),
         _ if !availability.is_full || down.len() > 1 => start,
         NodeStage::Member if is_displaced => {
             format!(
@@ -194,9 +198,9 @@ pub fn plan_step(view: &View, plan: &Plan) -> Option<String> {
         Phase::Published { .. } if grace_ends_at(view, plan).is_some() => {
             Some(format!("plan {id} is switching to the new ring: `kvctl migrate watch`"))
         }
-        Phase::Published { .. } => {
-            Some(format!("plan {id} is finishing: `kvctl migrate watch --wait`"))
-        }
+        Phase::Published { .. } => Some(format!(
+            "wait: plan {id} is finishing its checks and clean-up (`kvctl migrate watch --wait`)"
+        )),
         Phase::Finished { .. } | Phase::Aborted { .. } => None,
     }
 }

@@ -195,6 +195,17 @@ fn risks(view: &View, plan: &RingPlan) -> Vec<String> {
     if !fatal.is_empty() {
         risks.push(format!("if zone {} fails, some partitions become unavailable", any_of(fatal)));
     }
+    let mut sources = sorted(
+        plan.flows.iter().filter(|flow| gone(flow.source)).map(|flow| name_of(view, flow.source)),
+    );
+    sources.dedup();
+    if !sources.is_empty() {
+        let names = all_of(sources);
+        risks.push(format!("replicas that move from {names} (down) are copied from other nodes"));
+        if !cluster::is_repair(&plan.changes) {
+            risks.push(format!("the plan cannot be rolled back without {names}"));
+        }
+    }
     let targets = plan.nodes.iter().filter(|node| node.copies_gained > 0);
     let (down, live): (Vec<_>, Vec<_>) = targets.map(|node| node.node).partition(|id| gone(*id));
     let down = sorted(down.into_iter().map(|node| name_of(view, node)));

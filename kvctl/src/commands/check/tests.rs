@@ -258,10 +258,7 @@ fn moves_that_were_not_compared_yet_are_not_said_to_agree() {
     assert_eq!(seen(&digests(&moving)), (Verdict::Pass, "1 move not verified yet"));
     let half = json!([a_move(5, "serving", true), a_move(6, "serving", false)]);
     let line = digests(&told(&[plan(1, "published", half)]));
-    assert_eq!(
-        seen(&line),
-        (Verdict::Pass, "all replicas matched after 1 of 2 moves; the rest are not compared yet")
-    );
+    assert_eq!(seen(&line), (Verdict::Pass, "1 of 2 moves verified, no mismatches; 1 pending"));
 }
 
 #[test]

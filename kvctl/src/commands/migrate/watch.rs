@@ -210,7 +210,8 @@ fn tell(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure> {
         ));
     }
     if let (End::Serves, Some(at)) = (end, plan.grace_ends_at) {
-        note(&format!("Old replicas are kept until {}.", output::utc(at)));
+        let evicted = if plan.can_roll_back { "" } else { ", unless their node is evicted" };
+        note(&format!("Old replicas are kept until {}{evicted}.", output::utc(at)));
         if plan.can_roll_back {
             note("Run `kvctl migrate rollback` to return to the previous ring.");
         }

@@ -259,6 +259,13 @@ async fn a_change_that_breaks_a_rule_is_refused_by_its_name_and_not_staged() {
     let draft = operator.stage(json!([{ "change": "remove", "node": "n2" }])).await;
     let risk = draft["preview"]["risks"][0].as_str().unwrap();
     assert_eq!(risk, "if n1 or n3 fails, up to 16 partitions are unavailable until it returns");
+
+    operator.post("/v1/admin/plan/clear", json!({})).await;
+    let health = vec![(NodeId::from_u128(1), Health::Down), (NodeId::from_u128(2), Health::Up)];
+    operator.order(ClusterCommand::SetHealth(health)).await;
+    let risks = operator.stage(json!([join("n4")])).await["preview"]["risks"].to_string();
+    assert!(risks.contains("move from n1 (down) are copied from other nodes"), "{risks}");
+    assert!(risks.contains("the plan cannot be rolled back without n1"), "{risks}");
 }
 
 #[tokio::test]

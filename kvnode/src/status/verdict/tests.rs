@@ -91,6 +91,16 @@ fn nobody_is_asked_to_end_the_maintenance_of_a_node_that_has_left() {
 }
 
 #[test]
+fn a_node_that_is_down_for_maintenance_is_not_treated_as_a_failure() {
+    let mut state = (*six().state).clone();
+    state.maintenance.insert(NodeId::from_u128(4));
+    let view = View::new(Arc::new(state));
+    let hint = |down: &[u128]| status(&view, &reports(&view, down)).hint.unwrap();
+    assert!(hint(&[4]).starts_with("n4 is in maintenance: when you are done, start it"));
+    assert!(hint(&[2, 4]).starts_with("restart n4 and n2"));
+}
+
+#[test]
 fn a_member_that_was_started_with_wrong_settings_is_to_be_started_with_the_right_ones() {
     let view = six();
     let mut reports = reports(&view, &[]);
