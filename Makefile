@@ -151,9 +151,7 @@ capacity: setup
 ## make fleet: run 120 nodes on this machine through a join and the loss of a zone. It needs 20 GiB of memory;
 ## FLEET=--help lists the options.
 fleet: long-runs
-	@# Two cores need the newest feature level for so many nodes.
-	@KVNODE="$(CARGO_TARGET_DIR)/release/kvnode-faults" TMPDIR="$${TMPDIR:-/var/tmp}" \
-	  "$(CARGO_TARGET_DIR)/release/fleet" $(FLEET)
+	@TMPDIR="$${TMPDIR:-/var/tmp}" "$(CARGO_TARGET_DIR)/release/fleet" $(FLEET)
 
 clean:
 	rm -rf "$(DIR)"

@@ -65,11 +65,8 @@ impl Level {
     pub const NINTH: Self = Self(9);
     /// The level since which snapshots are streamed without being measured first, and idle partitions sleep.
     pub const TENTH: Self = Self(10);
-    /// The newest level that released programs support.
-    pub const RELEASED: Self = Self::NINTH;
-    /// The newest level that this program supports. It supports all earlier ones, too. Test builds also support the
-    /// level that is not finished yet.
-    pub const NEWEST: Self = if cfg!(feature = "faults") { Self::TENTH } else { Self::RELEASED };
+    /// The newest level that this program supports. It supports all earlier ones, too.
+    pub const NEWEST: Self = Self::TENTH;
 
     /// Its number.
     #[must_use]
