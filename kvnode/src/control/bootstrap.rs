@@ -164,10 +164,13 @@ async fn accept_at(
     let response = loop {
         let request = PeerRequest::AcceptFounding(Box::new(state.clone()));
         match peers.call_address(&address, request, deadline).await {
-            // It was there a moment ago, and may be busy with the nodes that have accepted.
-            Err(AddressCallError::Connect(
-                ConnectError::Silent { .. } | ConnectError::Protocol { .. },
-            )) => {
+            // It was there a moment ago, and may be busy with the nodes that have accepted. Accepting is idempotent.
+            Err(
+                AddressCallError::Connect(
+                    ConnectError::Silent { .. } | ConnectError::Protocol { .. },
+                )
+                | AddressCallError::Lost { .. },
+            ) => {
                 sleep(ACCEPT_PAUSE).await;
             }
             response => break response,
@@ -273,6 +276,8 @@ impl Acceptor {
 
 #[cfg(test)]
 mod tests {
+    use tokio::net::TcpListener;
+
     use super::*;
     use crate::transport::tests::support::{
         CLUSTER, Manner, Recorder, registration, socket, state, wait_for,
@@ -280,7 +285,7 @@ mod tests {
     use crate::view::ViewHandle;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_founder_that_misses_a_handshake_is_dialled_again() {
+    async fn a_founder_that_misses_a_handshake_or_drops_the_connection_is_dialled_again() {
         let (socket, address) = socket().await;
         let founders = [registration(1, "127.0.0.1:1"), registration(2, &address)];
         let state = state(CLUSTER, founders.to_vec());
@@ -291,8 +296,15 @@ mod tests {
         let accept_late = async {
             let _unanswered = socket.accept().await.unwrap();
             drop(socket.accept().await.unwrap());
-            let listener = founder.listen(socket);
+            let socket = socket.into_std().unwrap();
+            let listen =
+                || founder.listen(TcpListener::from_std(socket.try_clone().unwrap()).unwrap());
+            let first = listen();
             wait_for("the request", || !founder.held.lock().unwrap().is_empty()).await;
+            drop(first);
+            founder.held.lock().unwrap().clear();
+            let listener = listen();
+            wait_for("the request again", || !founder.held.lock().unwrap().is_empty()).await;
             let (_, answerer) = founder.held.lock().unwrap().remove(0);
             answerer.answer(PeerAnswer::FoundingAccepted);
             Ok(listener)
