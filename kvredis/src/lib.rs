@@ -19,6 +19,7 @@ mod number;
 pub mod operation;
 pub mod parser;
 pub mod reply;
+pub mod script;
 mod strings;
 mod table;
 

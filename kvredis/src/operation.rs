@@ -421,7 +421,7 @@ impl Look {
                 Self::Value => Reply::Null,
                 Self::Range(_, _) => Reply::Bulk(Bytes::new()),
                 Self::Length | Self::Exists => Reply::Number(0),
-                Self::Type => Reply::Status("none"),
+                Self::Type => Reply::status("none"),
                 Self::Expiry { .. } => Reply::Number(-2),
             };
         };
@@ -430,7 +430,7 @@ impl Look {
             Self::Range(first, last) => Reply::Bulk(range(&record.value, first, last)),
             Self::Length => Reply::count(record.value.len()),
             Self::Exists => Reply::Number(1),
-            Self::Type => Reply::Status("string"),
+            Self::Type => Reply::status("string"),
             Self::Expiry { is_absolute, in_millis } => match record.expires_at_ms {
                 None => Reply::Number(-1),
                 Some(at_ms) => {

@@ -1,5 +1,7 @@
 //! Replies, and their bytes in both versions of the protocol.
 
+use std::borrow::Cow;
+
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// A version of the protocol.
@@ -27,7 +29,7 @@ impl Protocol {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// A word such as `OK`.
-    Status(&'static str),
+    Status(Cow<'static, str>),
     /// What went wrong; the first word is a code for programs.
     Error(String),
     /// A number.
@@ -38,6 +40,14 @@ pub enum Reply {
     Text(String),
     /// Nothing.
     Null,
+    /// No array: the reply to an `EXEC` whose watched keys have changed.
+    NullArray,
+    /// True or false; 1 or 0 in RESP2.
+    Boolean(bool),
+    /// A floating-point number, as text; a bulk string in RESP2.
+    Double(String),
+    /// An integer of any size, as text; a bulk string in RESP2.
+    BigNumber(String),
     /// Replies in order.
     Array(Vec<Reply>),
     /// Replies in no order; an array in RESP2.
@@ -48,7 +58,13 @@ pub enum Reply {
 
 impl Reply {
     /// What most changes are answered with.
-    pub const OK: Self = Self::Status("OK");
+    pub const OK: Self = Self::status("OK");
+
+    /// A fixed word such as `PONG`.
+    #[must_use]
+    pub const fn status(word: &'static str) -> Self {
+        Self::Status(Cow::Borrowed(word))
+    }
 
     /// An error of a command that cannot be understood or executed.
     #[must_use]
@@ -86,8 +102,11 @@ impl Reply {
         const ITEM_BYTES: usize = 8;
         match self {
             Self::Bulk(bytes) => bytes.len(),
-            Self::Error(text) | Self::Text(text) => text.len(),
-            Self::Status(_) | Self::Number(_) | Self::Null => 0,
+            Self::Error(text) | Self::Text(text) | Self::Double(text) | Self::BigNumber(text) => {
+                text.len()
+            }
+            Self::Status(text) => text.len(),
+            Self::Number(_) | Self::Null | Self::NullArray | Self::Boolean(_) => 0,
             Self::Array(items) | Self::Set(items) => {
                 items.iter().map(|item| item.value_bytes().max(ITEM_BYTES)).sum()
             }
@@ -101,20 +120,20 @@ impl Reply {
     pub fn write(&self, protocol: Protocol, output: &mut BytesMut) {
         let is_third = protocol == Protocol::Three;
         match self {
-            Self::Status(word) => line(output, b'+', word.as_bytes()),
-            Self::Error(text) => {
-                output.put_u8(b'-');
-                // What a client sent may be part of it, and a new line would end it early.
-                let is_break = |byte: u8| matches!(byte, b'\r' | b'\n');
-                output.extend(text.bytes().map(|byte| if is_break(byte) { b' ' } else { byte }));
-                output.put_slice(b"\r\n");
-            }
+            Self::Status(word) => text_line(output, b'+', word),
+            Self::Error(text) => text_line(output, b'-', text),
             Self::Number(number) => head(output, b':', *number),
             Self::Bulk(bytes) => bulk(output, b'$', &[bytes]),
             Self::Text(text) if is_third => bulk(output, b'=', &[b"txt:", text.as_bytes()]),
             Self::Text(text) => bulk(output, b'$', &[text.as_bytes()]),
-            Self::Null if is_third => output.put_slice(b"_\r\n"),
+            Self::Null | Self::NullArray if is_third => output.put_slice(b"_\r\n"),
             Self::Null => output.put_slice(b"$-1\r\n"),
+            Self::NullArray => output.put_slice(b"*-1\r\n"),
+            Self::Boolean(flag) if is_third => line(output, b'#', if *flag { b"t" } else { b"f" }),
+            Self::Boolean(flag) => head(output, b':', i64::from(*flag)),
+            Self::Double(text) if is_third => text_line(output, b',', text),
+            Self::BigNumber(text) if is_third => text_line(output, b'(', text),
+            Self::Double(text) | Self::BigNumber(text) => bulk(output, b'$', &[text.as_bytes()]),
             Self::Array(items) => list(output, b'*', items, protocol),
             Self::Set(items) => list(output, if is_third { b'~' } else { b'*' }, items, protocol),
             Self::Map(pairs) => {
@@ -137,6 +156,14 @@ fn line(output: &mut BytesMut, kind: u8, text: &[u8]) {
     output.reserve(text.len() + 3);
     output.put_u8(kind);
     output.put_slice(text);
+    output.put_slice(b"\r\n");
+}
+
+/// A line that may contain a client's text, in which a line break would end the reply early.
+fn text_line(output: &mut BytesMut, kind: u8, text: &str) {
+    output.put_u8(kind);
+    let is_break = |byte: u8| matches!(byte, b'\r' | b'\n');
+    output.extend(text.bytes().map(|byte| if is_break(byte) { b' ' } else { byte }));
     output.put_slice(b"\r\n");
 }
 
@@ -193,6 +220,11 @@ mod tests {
             (Reply::error("a\r\nb"), "-ERR a  b|", "-ERR a  b|"),
             (Reply::Array(vec![Reply::Null, Reply::OK]), "*2|$-1|+OK|", "*2|_|+OK|"),
             (Reply::Set(vec![Reply::OK]), "*1|+OK|", "~1|+OK|"),
+            (Reply::Status("a\nb".into()), "+a b|", "+a b|"),
+            (Reply::NullArray, "*-1|", "_|"),
+            (Reply::Boolean(true), ":1|", "#t|"),
+            (Reply::Double("1.5".to_owned()), "$3|1.5|", ",1.5|"),
+            (Reply::BigNumber("12".to_owned()), "$2|12|", "(12|"),
             (map, "*2|$1|a|:-7|", "%1|$1|a|:-7|"),
         ];
         for (reply, second, third) in cases {

@@ -173,7 +173,7 @@ impl Row {
 
     /// What `COMMAND INFO` tells.
     fn describe(&self) -> Reply {
-        let flags = self.flags.split(' ').map(Reply::Status).collect();
+        let flags = self.flags.split(' ').map(Reply::status).collect();
         let [first, last, step] = self.keys.map(Reply::Number);
         let (name, arity) = (Reply::text(self.name), Reply::Number(self.arity));
         let nothing = || Reply::Array(Vec::new());

@@ -89,7 +89,7 @@ impl Session {
             call::Session::Describe => Ok(self.describe()),
             call::Session::Reset => {
                 *self = Self::new(self.id, self.address, self.entrance);
-                Ok(Reply::Status("RESET"))
+                Ok(Reply::status("RESET"))
             }
             // What is asked of the node, or ends the connection, is answered by whoever knows of them.
             call::Session::Info(_) | call::Session::Settings(_) | call::Session::Quit => {

@@ -19,7 +19,7 @@ fn ask(session: Session) -> Parsed {
 
 pub(super) fn ping(arguments: &Arguments<'_>) -> Parsed {
     match arguments.words {
-        [_] => answered(Reply::Status("PONG")),
+        [_] => answered(Reply::status("PONG")),
         [_, text] => answered(Reply::Bulk(text.clone())),
         _ => Err(arguments.wrong_number()),
     }
