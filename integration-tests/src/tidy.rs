@@ -46,6 +46,7 @@ mod tests {
             "migration",
             "kvcore",
             "kvredis",
+            "kvlua",
             "kvapi",
             "backup",
             "storage",
@@ -61,6 +62,7 @@ mod tests {
             ("migration", &["placement"]),
             ("kvcore", &["placement", "migration"]),
             ("kvredis", &["placement", "kvcore"]),
+            ("kvlua", &["kvredis"]),
             ("kvapi", &["placement"]),
             ("backup", &["placement"]),
             ("storage", &["placement", "kvcore"]),
@@ -73,6 +75,7 @@ mod tests {
                     "migration",
                     "kvcore",
                     "kvredis",
+                    "kvlua",
                     "kvapi",
                     "backup",
                     "storage",
@@ -96,9 +99,10 @@ mod tests {
 
     #[test]
     fn folders_of_a_crate_depend_on_each_other_in_one_direction() {
-        for name in
-            ["kvcore", "kvredis", "storage", "kvnode", "archive", "loadgen", "studies", "kvctl"]
-        {
+        for name in [
+            "kvcore", "kvredis", "kvlua", "storage", "kvnode", "archive", "loadgen", "studies",
+            "kvctl",
+        ] {
             let source = root().join(name).join("src");
             let mut uses: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
             visit(&source, &["rs"], &mut |path, text| {
@@ -210,6 +214,7 @@ mod tests {
         let crates = [
             "placement",
             "kvcore",
+            "kvlua",
             "kvapi",
             "storage",
             "kvnode",

@@ -1,0 +1,181 @@
+//! The interpreter: its setup, its cache of compiled scripts, and the steps of a run.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use kvredis::Reply;
+use kvredis::script::{Halt, Host, Interpreter, Script, ScriptId};
+use mlua::chunk::ChunkMode;
+use mlua::{Function, HookTriggers, LuaOptions, StdLib, Table, Value, VmState};
+
+use crate::budget::{self, HOOK_INSTRUCTIONS, Limit, MEMORY_BYTES_MAX};
+use crate::failure::{self, SANDBOX_NAME, SCRIPT_NAME, Uncaught};
+use crate::{convert, library};
+
+/// The most compiled scripts that are kept. Each takes one of mlua's 8,000 references.
+pub(crate) const CACHE_SCRIPTS_MAX: usize = 512;
+/// The most source text that the compiled scripts may have in total.
+const CACHE_BYTES_MAX: usize = 2 << 20;
+/// Garbage beyond this is collected after a run, so that it does not enlarge the next run's memory limit.
+const GARBAGE_BYTES_MAX: usize = 1 << 20;
+
+/// A sandboxed Lua interpreter. Reuse it for many runs; it needs a thread stack of 2 MiB.
+pub struct Lua {
+    state: mlua::Lua,
+    /// The writable table behind the scripts' global variables.
+    globals: Table,
+    /// The read-only view of `globals`.
+    environment: Table,
+    /// Its first item is the function that executes commands in the current run.
+    host_slot: Table,
+    xpcall: Function,
+    error_handler: Function,
+    cache: HashMap<ScriptId, Function>,
+    cache_bytes: usize,
+    /// The memory in use after the last full collection.
+    live_bytes: usize,
+}
+
+/// The interpreter could not be created.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot set up the Lua interpreter")]
+pub struct SetupError(#[from] mlua::Error);
+
+impl Lua {
+    /// Creates an interpreter and its sandbox.
+    ///
+    /// # Errors
+    /// Lua could not be initialized.
+    pub fn new() -> Result<Self, SetupError> {
+        let libraries = StdLib::STRING | StdLib::TABLE | StdLib::MATH;
+        let state = mlua::Lua::new_with(libraries, LuaOptions::new())?;
+        budget::reset(&state);
+        let host_slot = state.create_table_with_capacity(1, 0)?;
+        let sandbox = state.load(include_str!("sandbox.lua")).set_name(SANDBOX_NAME);
+        let (globals, environment) = sandbox.call((library::functions(&state)?, &host_slot))?;
+        // It must not fail, or Lua would call it again for its own error.
+        let error_handler = state.create_function(|lua, error: Value| {
+            lua.set_app_data(Uncaught::new(lua, &error));
+            Ok(())
+        })?;
+        Ok(Self {
+            globals,
+            environment,
+            host_slot,
+            xpcall: state.globals().raw_get("xpcall")?,
+            error_handler,
+            cache: HashMap::new(),
+            cache_bytes: 0,
+            live_bytes: state.used_memory(),
+            state,
+        })
+    }
+
+    fn function(&mut self, script: &Script) -> Result<Function, Reply> {
+        if let Some(function) = self.cache.get(&script.id()) {
+            return Ok(function.clone());
+        }
+        let chunk = self.state.load(script.code()).set_name(SCRIPT_NAME).set_mode(ChunkMode::Text);
+        let function = chunk.set_environment(self.environment.clone()).into_function();
+        let function = function.map_err(|error| {
+            let message = failure::message(&error);
+            Reply::error(format_args!("Error compiling script (new function): {message}"))
+        })?;
+        // Compiling takes microseconds, so a full cache is simply emptied.
+        if self.cache.len() == CACHE_SCRIPTS_MAX || self.cache_bytes > CACHE_BYTES_MAX {
+            self.cache.clear();
+            self.cache_bytes = 0;
+        }
+        self.cache_bytes += script.code().len();
+        self.cache.insert(script.id(), function.clone());
+        Ok(function)
+    }
+
+    /// Gives the next run its own limits, settings and arguments.
+    fn prepare(&self, keys: &[Bytes], arguments: &[Bytes]) -> mlua::Result<()> {
+        budget::reset(&self.state);
+        library::reset(&self.state);
+        // Setting the hook again also restarts its count. Coroutines inherit it.
+        let triggers = HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS);
+        self.state.set_global_hook(triggers, |lua, _| {
+            budget::charge(lua, HOOK_INSTRUCTIONS.into()).map(|()| VmState::Continue)
+        })?;
+        self.state.set_memory_limit(self.state.used_memory() + MEMORY_BYTES_MAX)?;
+        self.globals.raw_set("KEYS", convert::strings(&self.state, keys)?)?;
+        self.globals.raw_set("ARGV", convert::strings(&self.state, arguments)?)
+    }
+
+    fn execute(&self, id: ScriptId, code: &Function, host: &mut Host<'_>) -> mlua::Result<Reply> {
+        let (is_ok, result): (bool, Value) = self.state.scope(|scope| {
+            let call =
+                scope.create_function_mut(|lua, call| library::redis::call(lua, host, call))?;
+            self.host_slot.raw_seti(1, call)?;
+            self.xpcall.call((code, &self.error_handler))
+        })?;
+        if is_ok {
+            return convert::to_reply(&self.state, &result, library::redis::protocol(&self.state));
+        }
+        // Lua does not call the handler if an allocation fails.
+        let handled = self.state.remove_app_data().filter(|_| result.is_nil());
+        let Uncaught { text, line } =
+            handled.unwrap_or_else(|| Uncaught::new(&self.state, &result));
+        let line = line.map(|line| format!(":{line}")).unwrap_or_default();
+        Ok(Reply::Error(format!("{text} script: {id}, on {SCRIPT_NAME}{line}.")))
+    }
+
+    /// Releases what a run or a compilation has left behind.
+    fn clean_up(&mut self) -> mlua::Result<()> {
+        self.state.set_memory_limit(0)?;
+        self.state.remove_app_data::<Uncaught>();
+        self.globals.raw_set("KEYS", false)?;
+        self.globals.raw_set("ARGV", false)?;
+        if self.state.used_memory() > self.live_bytes + GARBAGE_BYTES_MAX {
+            // Each collection only halves Lua's string buffer, string table and stack.
+            loop {
+                let bytes_before = self.state.used_memory();
+                self.state.gc_collect()?;
+                self.live_bytes = self.state.used_memory();
+                if self.live_bytes + GARBAGE_BYTES_MAX / 16 > bytes_before {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    #[cfg(test)]
+    pub(crate) fn usage(&self) -> (usize, usize) {
+        (self.cache.len(), self.state.used_memory())
+    }
+}
+
+impl Interpreter for Lua {
+    fn compile(&mut self, script: &Script) -> Result<(), Reply> {
+        let compiled = self.function(script).map(drop);
+        self.clean_up().map_err(|error| Reply::error(failure::message(&error)))?;
+        compiled
+    }
+
+    fn run(
+        &mut self,
+        script: &Script,
+        keys: &[Bytes],
+        arguments: &[Bytes],
+        host: &mut Host<'_>,
+    ) -> Result<Reply, Halt> {
+        let reply = match self.function(script) {
+            Ok(code) => {
+                self.prepare(keys, arguments).and_then(|()| self.execute(script.id(), &code, host))
+            }
+            Err(reply) => Ok(reply),
+        };
+        let cleaned = self.clean_up();
+        if let Some(halt) = budget::take_halt(&self.state) {
+            return Err(halt);
+        }
+        cleaned.and(reply).map_err(|error| match error {
+            mlua::Error::MemoryError(_) => Limit::Memory.halt(),
+            other => Halt(Reply::error(failure::message(&other))),
+        })
+    }
+}

@@ -1,0 +1,133 @@
+//! `cjson.encode`. Strings are bytes: they need not be UTF-8.
+
+use mlua::{Error, Lua, LuaString, Result, Table, Value};
+
+use super::Settings;
+use crate::budget::{Limit, Meter, REPLY_BYTES_MAX};
+use crate::value::{as_number, format_number, type_name};
+
+pub(super) fn encode(lua: &Lua, value: &Value, settings: Settings) -> Result<LuaString> {
+    let mut encoder = Encoder { meter: Meter::new(lua), settings, output: Vec::new() };
+    encoder.value(value, 0)?;
+    lua.create_string(encoder.output)
+}
+
+struct Encoder<'a> {
+    meter: Meter<'a>,
+    settings: Settings,
+    output: Vec<u8>,
+}
+
+impl Encoder<'_> {
+    fn value(&mut self, value: &Value, depth: usize) -> Result<()> {
+        self.meter.value()?;
+        let Value::Table(table) = value else { return self.scalar(value) };
+        if depth == self.settings.encode_depth_max {
+            let text = format!("Cannot serialise, excessive nesting ({})", depth + 1);
+            return Err(Error::runtime(text));
+        }
+        match self.array_length(table)? {
+            0 => self.object(table, depth + 1),
+            length => self.array(table, length, depth + 1),
+        }
+    }
+
+    fn array(&mut self, table: &Table, length: usize, depth: usize) -> Result<()> {
+        for index in 1..=length {
+            self.output.push(if index == 1 { b'[' } else { b',' });
+            self.value(&table.raw_get(index)?, depth)?;
+        }
+        self.put(b"]")
+    }
+
+    fn object(&mut self, table: &Table, depth: usize) -> Result<()> {
+        self.output.push(b'{');
+        for (index, pair) in table.pairs().enumerate() {
+            let (key, value) = pair?;
+            self.key(&key, index)?;
+            self.value(&value, depth)?;
+        }
+        self.put(b"}")
+    }
+
+    fn key(&mut self, key: &Value, index: usize) -> Result<()> {
+        if index > 0 {
+            self.put(b",")?;
+        }
+        if let Some(number) = as_number(key) {
+            self.put(b"\"")?;
+            self.number(number)?;
+            self.put(b"\"")?;
+        } else if let Value::String(text) = key {
+            self.string(&text.as_bytes())?;
+        } else {
+            return Err(unsupported(type_name(key), "table key must be a number or string"));
+        }
+        self.put(b":")
+    }
+
+    /// The highest index, or 0 if the table is an object.
+    fn array_length(&mut self, table: &Table) -> Result<usize> {
+        let (mut length, mut count) = (0, 0_usize);
+        for pair in table.pairs::<Value, Value>() {
+            self.meter.value()?;
+            let Value::Integer(index @ 1..) = pair?.0 else { return Ok(0) };
+            (length, count) = (length.max(index as usize), count + 1);
+        }
+        let Settings { sparse_ratio, sparse_length_safe, converts_sparse, .. } = self.settings;
+        if sparse_ratio == 0 || length <= count.saturating_mul(sparse_ratio).max(sparse_length_safe)
+        {
+            return Ok(length);
+        }
+        if converts_sparse { Ok(0) } else { Err(unsupported("table", "excessively sparse array")) }
+    }
+
+    fn scalar(&mut self, value: &Value) -> Result<()> {
+        match value {
+            Value::String(text) => self.string(&text.as_bytes()),
+            Value::Integer(number) => self.number(*number as f64),
+            Value::Number(number) => self.number(*number),
+            Value::Boolean(flag) => self.put(if *flag { b"true" } else { b"false" }),
+            _ if value.is_nil() || value.is_null() => self.put(b"null"),
+            _ => Err(unsupported(type_name(value), "type not supported")),
+        }
+    }
+
+    fn number(&mut self, number: f64) -> Result<()> {
+        if !number.is_finite() && !self.settings.encodes_invalid_numbers {
+            return Err(unsupported("number", "must not be NaN or Inf"));
+        }
+        self.put(format_number(number, self.settings.digits).as_bytes())
+    }
+
+    fn string(&mut self, text: &[u8]) -> Result<()> {
+        self.meter.steps(text.len())?;
+        self.put(b"\"")?;
+        for byte in text {
+            match byte {
+                b'"' | b'\\' | b'/' => self.put(&[b'\\', *byte]),
+                0x08 => self.put(b"\\b"),
+                0x0C => self.put(b"\\f"),
+                b'\n' => self.put(b"\\n"),
+                b'\r' => self.put(b"\\r"),
+                b'\t' => self.put(b"\\t"),
+                ..0x20 | 0x7F => self.put(format!("\\u{byte:04x}").as_bytes()),
+                _ => self.put(&[*byte]),
+            }?;
+        }
+        self.put(b"\"")
+    }
+
+    #[inline]
+    fn put(&mut self, bytes: &[u8]) -> Result<()> {
+        if self.output.len() + bytes.len() > REPLY_BYTES_MAX {
+            return Err(Limit::ReplySize.exceeded(self.meter.lua));
+        }
+        self.output.extend_from_slice(bytes);
+        Ok(())
+    }
+}
+
+fn unsupported(kind: &str, why: &str) -> Error {
+    Error::runtime(format!("Cannot serialise {kind}: {why}"))
+}
