@@ -18,6 +18,8 @@ pub(crate) const CACHE_SCRIPTS_MAX: usize = 512;
 const CACHE_BYTES_MAX: usize = 2 << 20;
 /// Garbage beyond this is collected after a run, so that it does not enlarge the next run's memory limit.
 const GARBAGE_BYTES_MAX: usize = 1 << 20;
+/// More references than the cache and the deepest conversion hold together.
+const REFERENCES_RESERVED: usize = 2048;
 
 /// A sandboxed Lua interpreter. Reuse it for many runs; it needs a thread stack of 2 MiB.
 pub struct Lua {
@@ -51,6 +53,9 @@ impl Lua {
         let state = mlua::Lua::new_with(libraries, LuaOptions::new())?;
         budget::reset(&state);
         let host_slot = state.create_table_with_capacity(1, 0)?;
+        // mlua panics if it cannot grow its stack of references, as at the memory limit. The stack never shrinks.
+        let references = (0..REFERENCES_RESERVED).map(|_| state.create_string(""));
+        drop(references.collect::<mlua::Result<Vec<_>>>()?);
         let sandbox = state.load(include_str!("sandbox.lua")).set_name(SANDBOX_NAME);
         let (globals, environment) = sandbox.call((library::functions(&state)?, &host_slot))?;
         // It must not fail, or Lua would call it again for its own error.

@@ -204,6 +204,9 @@ fn endless_loops_are_halted() {
 
 #[test]
 fn work_in_library_functions_is_bounded() {
+    // Lua's binary search for the length finds 2^29.
+    let sparse: String = (0..=29).map(|power| format!("[{}] = 1, ", 1 << power)).collect();
+    let sparse = format!("{{{sparse}}}");
     let scripts = [
         "('a'):rep(40):find(('a?'):rep(40) .. ('a'):rep(40) .. 'b')",
         "('a'):rep(1e4):match('.-.-.-.-b')",
@@ -211,6 +214,8 @@ fn work_in_library_functions_is_bounded() {
         "('a'):rep(1e6):gsub('a*b', '')",
         "('a'):rep(1e6):gsub('(b*)', ('%1'):rep(1e6))",
         "table.insert({}, -2^31 + 1, 1)",
+        &format!("table.insert({sparse}, 1, 1)"),
+        &format!("table.remove({sparse}, 1)"),
         "local s = ('a'):rep(2^22) while true do s:upper() end",
         "local s = ('\\0'):rep(2^22) while s <= s do end",
         "local s, t = ('a'):rep(2^24), {} for i = 1, 1e5 do t[i] = s end table.sort(t)",
@@ -239,6 +244,19 @@ fn memory_is_limited() {
     check(&scripts[1..], &["Halt(Error(\"ERR script exceeded the memory limit"]);
     // An unoptimized build may run out of time first.
     check(&scripts[..1], &["memory limit", "time limit"]);
+}
+
+#[test]
+fn any_allocation_may_be_the_one_that_fails() {
+    let work = "local deep = cjson.decode(('['):rep(250) .. (']'):rep(250)) \
+        while true do deep = {deep, cjson.encode({1}), pcall(string.rep), redis.pcall('nope'), \
+        coroutine.wrap(function() return ('ab'):match('(a)(b)') end)(), {pcall(redis.call)}} end";
+    let mut lua = Lua::new().unwrap();
+    for free in (0..60_000).step_by(1499) {
+        let code = format!("local held = ('a'):rep(2^26 - {free}) {work}");
+        let outcome = format!("{:?}", run(&mut lua, &code));
+        assert!(outcome.starts_with("Err(Halt(") && outcome.contains("memory limit"), "{outcome}");
+    }
 }
 
 #[test]
@@ -295,4 +313,38 @@ fn compiling_reports_syntax_errors_and_runs_nothing() {
     assert_eq!(lua.compile(&script("while true do end")), Ok(()));
     let text = "Error compiling script (new function): user_script:2: unexpected symbol near '+'";
     assert_eq!(lua.compile(&script("#!lua\n+")), Err(Reply::error(text)));
+}
+
+#[test]
+fn patterns_match_as_in_the_c_library() {
+    let code = "
+        local items = {'a', 'b', '.', '%a', '%S', '[ab]', '[^a]', '[a-]', '[]a]', '*', '+', '-', '?', '(', ')',
+            '()', '(a*)', '(.)', '%1', '^', '$', '%bab', '%f[a]', '%', '[', ' '}
+        local seed, lines = SEED, {}
+        local function random(n) seed = seed * 16807 % 2147483647 return seed % n + 1 end
+        local function record(is_ok, ...)
+            local values = is_ok and {...} or {'error'}
+            lines[#lines + 1] = table.concat(values, ',')
+        end
+        for _ = 1, 100 do
+            local pattern, subject = '', ''
+            for _ = 1, random(5) do pattern = pattern .. items[random(#items)] end
+            for _ = 2, random(8) do local i = random(5) subject = subject .. ('aab ]'):sub(i, i) end
+            lines[#lines + 1] = '\\n' .. subject .. '~' .. pattern
+            record(pcall(string.find, subject, pattern, random(9) - 4))
+            record(pcall(string.match, subject, pattern))
+            record(pcall(string.gsub, subject, pattern, '<%1>'))
+            record(pcall(string.gsub, subject, pattern, function(a) return a .. '!' end))
+            record(pcall(function() local s = '' for a in subject:gmatch(pattern) do s = s .. a .. ';' end return s end))
+        end
+        return table.concat(lines, '|')";
+    let (mut lua, control) = (Lua::new().unwrap(), mlua::Lua::new());
+    for seed in 1..=100 {
+        let code = code.replace("SEED", &seed.to_string());
+        let expected: String = control.load(&code).eval().unwrap();
+        let Ok(Reply::Bulk(actual)) = run(&mut lua, &code) else { panic!("seed {seed} failed") };
+        for (actual, expected) in str::from_utf8(&actual).unwrap().lines().zip(expected.lines()) {
+            assert_eq!(actual, expected);
+        }
+    }
 }
