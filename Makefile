@@ -18,6 +18,7 @@ DIR ?= ringkv-dev
 
 .PHONY: all run test check setup build programs fmt-check clippy deny unit processes clients alerts docs dist audit
 .PHONY: one-unit one-process long-runs cuts soak model mutants mutants-check schemathesis chaos bench capacity fleet clean
+.PHONY: redis-libraries
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
 
@@ -84,6 +85,10 @@ one-process: processes
 ## make clients: test the clients in other languages against local clusters.
 clients: setup programs
 	@scripts/clients "$(CARGO_TARGET_DIR)/release"
+
+## make redis-libraries: test unmodified Redis libraries against Redis and against a local cluster.
+redis-libraries: setup programs
+	@scripts/redis-libraries "$(CARGO_TARGET_DIR)/release"
 
 ## make alerts: check the Prometheus alerts and run their unit tests.
 alerts:

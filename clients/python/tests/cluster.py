@@ -105,7 +105,7 @@ def reserve_ports() -> tuple[ExitStack, int]:
     for first in PORTS:
         with ExitStack() as locks:
             try:
-                for port in (first + offset for offset in (0, 1, 10, 11, 20, 21)):
+                for port in (first + offset for offset in (0, 1, 2, 10, 11, 12, 20, 21, 22)):
                     lock = locks.enter_context((folder / str(port)).open("a"))
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     socket.create_server(("127.0.0.1", port)).close()
