@@ -70,7 +70,7 @@ unit: build
 
 # Real processes on loopback, few at a time: each test starts a cluster.
 processes: build
-	@scripts/setup chromium=chromium chromedriver=chromium-driver
+	@scripts/setup chromium=chromium chromedriver=chromium-driver redis-cli=redis-tools
 	KVNODE_PREVIOUS="$$(scripts/previous)" MOTO_SERVER="$$(scripts/moto)" PROXIES="$$(scripts/proxies)" \
 	  $(CARGO) test $(PROFILE) $(PROCESS) --test process -- --test-threads 3 $(FILTER)
 

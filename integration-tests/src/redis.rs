@@ -47,6 +47,47 @@ impl Redis {
         Ok(value.escape_ascii().to_string())
     }
 
+    /// Sends a command, and returns its whole reply. An array is written as `[one, two]`.
+    pub async fn call(&mut self, words: &[&str]) -> anyhow::Result<String> {
+        self.send(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>()).await?;
+        self.whole_reply().await
+    }
+
+    /// The next reply with all its items.
+    pub async fn whole_reply(&mut self) -> anyhow::Result<String> {
+        let head = self.reply().await?;
+        let Some(count) = head.strip_prefix('*').and_then(|it| it.parse::<usize>().ok()) else {
+            return Ok(head);
+        };
+        let mut items = Vec::new();
+        for _ in 0..count {
+            items.push(Box::pin(self.whole_reply()).await?);
+        }
+        Ok(format!("[{}]", items.join(", ")))
+    }
+
+    /// Runs lines such as `GET a -> 1` one by one. An expected reply that ends with `...` is a prefix.
+    pub async fn expect(&mut self, lines: &str) -> anyhow::Result<()> {
+        for line in lines.lines().map(str::trim).filter(|line| !line.is_empty()) {
+            let (command, expected) = line.split_once(" -> ").context("a line without ->")?;
+            let reply = self.call(&command.split(' ').collect::<Vec<_>>()).await?;
+            let matches =
+                expected.strip_suffix("...").map_or(reply == expected, |it| reply.starts_with(it));
+            ensure!(matches, "{command}: expected {expected}, got {reply}");
+        }
+        Ok(())
+    }
+
+    /// Sends commands of words without spaces in one write, and returns their whole replies.
+    pub async fn pipeline(&mut self, lines: &[&str]) -> anyhow::Result<Vec<String>> {
+        self.0.write_all(format!("{}\r\n", lines.join("\r\n")).as_bytes()).await?;
+        let mut replies = Vec::new();
+        for _ in lines {
+            replies.push(self.whole_reply().await?);
+        }
+        Ok(replies)
+    }
+
     /// Sends a command of words without spaces, and waits for its reply.
     pub async fn ask(&mut self, line: &str) -> anyhow::Result<String> {
         self.send(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>()).await?;

@@ -267,6 +267,9 @@ pub struct ClusterStatus {
     /// Slow disks, slow links and clock changes.
     #[serde(default)]
     pub timing: TimingStatus,
+    /// The Redis commands that the nodes have rejected as unsupported since they started, counted by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub redis_rejected: BTreeMap<String, u64>,
     /// The suggested next step, if any.
     #[serde(default)]
     pub hint: Option<String>,

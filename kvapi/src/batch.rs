@@ -86,6 +86,8 @@ pub enum OpKind {
     Append,
     /// Change a key's expiry.
     Touch,
+    /// Check `if_match` or `if_none_match` without writing. Only in an atomic batch.
+    Check,
 }
 
 /// Whether this status is not final: the operation may still be applied, now or when the batch is
@@ -133,6 +135,10 @@ pub struct BatchOp {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(pattern = r"^\*$")]
     pub if_none_match: Option<String>,
+    /// With a version in `if_match`: apply only if the key also expires at this time, in Unix
+    /// milliseconds. 0 means that the key must not expire.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub if_expires_at_ms: Option<u64>,
 }
 
 impl BatchOp {
@@ -150,6 +156,7 @@ impl BatchOp {
             by: None,
             if_match: None,
             if_none_match: None,
+            if_expires_at_ms: None,
         }
     }
 

@@ -16,6 +16,7 @@
 //! | 8 | nodes admit one incarnation of each peer, followers compare logs with their leader, and recoveries have IDs |
 //! | 9 | the election timeout can be set, nodes relay connections, partitions have clock offsets, and nodes can change zones |
 //! | 10 | snapshots are streamed without being measured first, and idle partitions sleep |
+//! | 11 | leaders run Redis transactions and scripts, batches can check keys, and Redis databases can be enabled |
 
 use std::fmt;
 
@@ -65,8 +66,13 @@ impl Level {
     pub const NINTH: Self = Self(9);
     /// The level since which snapshots are streamed without being measured first, and idle partitions sleep.
     pub const TENTH: Self = Self(10);
+    /// The level since which leaders run Redis transactions and scripts, batches can check keys, and Redis databases
+    /// can be enabled.
+    pub const ELEVENTH: Self = Self(11);
+    /// The newest level that a release build supports.
+    pub const RELEASED: Self = Self::TENTH;
     /// The newest level that this program supports. It supports all earlier ones, too.
-    pub const NEWEST: Self = Self::TENTH;
+    pub const NEWEST: Self = if cfg!(feature = "faults") { Self::ELEVENTH } else { Self::RELEASED };
 
     /// Its number.
     #[must_use]

@@ -61,6 +61,9 @@ pub struct NodeReport {
     /// What its core has measured.
     #[serde(with = "Since::<9>")]
     pub vitals: Vitals,
+    /// The unsupported Redis commands that it has rejected since its start, counted by name.
+    #[serde(with = "Since::<11>")]
+    pub redis_rejected: BTreeMap<String, u64>,
 }
 
 /// What a node has measured of its disk, its links and its clock.

@@ -49,7 +49,11 @@ pub(crate) fn to_lua(lua: &Lua, reply: &Reply, protocol: Protocol) -> Result<Val
             tagged(lua, "map", map)
         }
         Reply::Array(items) | Reply::Set(items) => array(lua, items.iter().map(convert)),
-        Reply::Map(pairs) => {
+        Reply::Pairs(pairs) if is_third => array(
+            lua,
+            pairs.iter().map(|(key, value)| array(lua, [key, value].into_iter().map(convert))),
+        ),
+        Reply::Map(pairs) | Reply::Pairs(pairs) => {
             array(lua, pairs.iter().flat_map(|(key, value)| [key, value]).map(convert))
         }
     }

@@ -150,7 +150,7 @@ fn shared_tables_are_read_only() {
 
 #[test]
 fn a_run_does_not_influence_the_next() {
-    let observe = "return {math.random(1e9), cjson.encode({{1/3}}), KEYS.x or 0, true, gcinfo(), \
+    let observe = "return {cjson.encode({{1/3}}), KEYS.x or 0, true, gcinfo(), \
         collectgarbage('count'), collectgarbage('setpause', 100)}";
     let disturb = "math.randomseed(5) cjson.encode_max_depth(1) cjson.encode_number_precision(2) \
         KEYS.x = 1 redis.setresp(3) collectgarbage('stop') return 1";
@@ -159,6 +159,8 @@ fn a_run_does_not_influence_the_next() {
     assert!(matches!(first, Ok(Reply::Array(_))), "{first:?}");
     assert_eq!(run(&mut lua, disturb), Ok(Reply::Number(1)));
     assert_eq!(run(&mut lua, observe), first);
+    let mut random = || (run(&mut lua, disturb), run(&mut lua, "return math.random(2^31)"));
+    assert_ne!([random(), random()], [random(), random()]);
 }
 
 #[test]

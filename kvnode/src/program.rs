@@ -28,7 +28,7 @@ use crate::observability::logging;
 use crate::observability::logging::FilterError;
 use crate::observability::metrics::{Metrics, UPKEEP_INTERVAL};
 use crate::offline;
-use crate::redis;
+use crate::redis::{self, RedisServer};
 use crate::runtime::{allocator, listen};
 use crate::tls::{Credentials, CredentialsError};
 
@@ -218,8 +218,10 @@ async fn serve_until_stopped(
     let frontend = Arc::new(frontend.with_credentials(credentials));
     let security = HttpSecurity { host_names: config.all_host_names(), audit };
     let app = Arc::new(App::new(Arc::clone(&frontend), service).with_security(security));
-    let redis_server = redis_listener
-        .map(|listener| tokio::spawn(redis::serve(listener, frontend, stopping.clone())));
+    let redis_server = redis_listener.map(|listener| {
+        let server = RedisServer::new(frontend, node.clone(), config.redis_options());
+        tokio::spawn(redis::serve(listener, server, stopping.clone()))
+    });
     let server = tokio::spawn(serve(listener, HttpServer::new(app), stopping));
     let traffic = tokio::spawn(node.traffic().clone().keep(Arc::clone(&metrics)));
     let upkeep = tokio::spawn(keep_metrics(metrics));

@@ -1,6 +1,6 @@
-//! What a node does for its frontends: one trait for keys, and one for administration.
+//! What a node does for its frontends: one trait for keys, one for transactions, and one for administration.
 //!
-//! A running [`Node`](crate::node::Node) implements both, and so does a map in memory in the tests. A frontend never
+//! A running [`Node`](crate::node::Node) implements all three. A frontend never
 //! decides where a request goes or whether a condition holds: it parses, calls the service, and formats the result.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,11 +18,15 @@ use kvcore::decisions::bootstrap::{FoundingOptions, InitError, SeedInCluster};
 use kvcore::partition::{Command, Record, Restored, WriteOutcome};
 use kvcore::report::NodeReport;
 use kvcore::{Level, Version};
+use kvredis::Reply;
+use kvredis::script::{Script, ScriptId};
+use kvredis::transaction::{Transaction, Verdict};
 use placement::{Epoch, NodeId, NodeName, PartitionId};
 use thiserror::Error;
 
 use crate::observability::hot_keys::HottestKeys;
 use crate::observability::traffic::Lately;
+use crate::rate_limits::Use;
 use crate::router::contents::{Contents, ContentsWanted};
 use crate::router::{Consistency, KeyPage, Located, RequestOptions, Served};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
@@ -117,6 +121,31 @@ pub trait KeyService: Debug + Send + Sync + 'static {
         from: Option<Position>,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Watching, WatchError>>;
+}
+
+/// Runs the transactions and scripts of Redis clients.
+pub trait TransactionService: Debug + Send + Sync + 'static {
+    /// Counts the keys of commands that are about to run as a transaction against the rate limits.
+    ///
+    /// # Errors
+    /// The limit that is exceeded.
+    fn admit(&self, uses: &[(&[u8], Use)]) -> Result<(), RequestError>;
+
+    /// Runs a transaction and waits for its verdict, until the deadline at most.
+    fn transact(
+        &self,
+        transaction: Transaction,
+        options: RequestOptions,
+    ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
+
+    /// Caches a script on this node, if it compiles.
+    fn load_script<'a>(&'a self, script: &'a Script) -> BoxFuture<'a, Result<(), Reply>>;
+
+    /// The script with a digest, if any node has it cached.
+    fn find_script(&self, id: ScriptId) -> BoxFuture<'_, Option<Script>>;
+
+    /// Empties the script caches of all nodes that respond.
+    fn flush_scripts(&self) -> BoxFuture<'_, ()>;
 }
 
 /// Administers the node and its cluster.

@@ -2,9 +2,13 @@
 
 use bytes::Bytes;
 use kvcore::partition::{Action, Condition, Lifetime, Write, WriteOutcome};
+use placement::share_tag;
 
+use crate::access::KeyUse;
+use crate::database::Database;
 use crate::operation::{Event, Operation};
 use crate::reply::{Protocol, Reply};
+use crate::script::{Script, ScriptId};
 
 /// A request that was understood.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,9 +27,89 @@ pub enum Call {
     Scan(Scan),
     /// The number of keys.
     Size,
-    /// Removes all keys.
-    #[cfg(feature = "faults")]
-    Clear,
+    /// `KEYS` with a pattern.
+    Names(Bytes),
+    /// `FLUSHDB`.
+    FlushDatabase,
+    /// `FLUSHALL`.
+    FlushAll,
+    /// It renames or copies a key.
+    Transfer(Transfer),
+    /// It runs a script.
+    Eval(Eval),
+    /// It is about the script cache.
+    Scripts(ScriptCall),
+    /// It begins, ends or guards a transaction.
+    Control(Control),
+}
+
+/// `RENAME`, `RENAMENX` or `COPY`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Transfer {
+    /// The source key.
+    pub from: Bytes,
+    /// The destination key.
+    pub to: Bytes,
+    /// Whether the source is deleted.
+    pub is_rename: bool,
+    /// Whether an existing destination is overwritten.
+    pub replaces: bool,
+}
+
+/// `EVAL`, `EVALSHA`, or one of their read-only forms.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Eval {
+    /// The script, or the digest of a script that must be looked up first.
+    pub script: Result<Script, ScriptId>,
+    /// `KEYS`, as the client has named them.
+    pub names: Vec<Bytes>,
+    /// The stored keys for these names.
+    pub keys: Vec<Bytes>,
+    /// `ARGV`.
+    pub arguments: Vec<Bytes>,
+    /// Whether write commands are rejected.
+    pub is_read_only: bool,
+}
+
+/// A subcommand of `SCRIPT`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ScriptCall {
+    /// `LOAD`.
+    Load(Script),
+    /// `EXISTS`; none for an argument that is no digest.
+    Exists(Vec<Option<ScriptId>>),
+    /// `FLUSH`.
+    Flush,
+}
+
+/// A command that controls a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Control {
+    /// `MULTI`.
+    Multi,
+    /// `EXEC`.
+    Exec,
+    /// `DISCARD`.
+    Discard,
+    /// `WATCH` with stored keys.
+    Watch(Vec<Bytes>),
+    /// `UNWATCH`.
+    Unwatch,
+}
+
+/// A subcommand of `CLUSTER`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterQuery {
+    /// `SLOTS`.
+    Slots,
+    /// `SHARDS`.
+    Shards,
+    /// `NODES`.
+    Nodes,
+    /// `INFO`.
+    Info,
+    /// `MYID`.
+    Id,
 }
 
 /// How the answers for several keys become one.
@@ -35,6 +119,19 @@ pub enum Combine {
     List,
     /// As their sum.
     Sum,
+}
+
+impl Combine {
+    /// Combines the replies for single keys. A sum with an error in it is that error.
+    #[must_use]
+    pub fn replies(self, replies: Vec<Reply>) -> Reply {
+        if self == Self::List {
+            return Reply::Array(replies).bounded();
+        }
+        let add =
+            |sum, reply| if let Reply::Number(it) = reply { Ok(sum + it) } else { Err(reply) };
+        replies.into_iter().try_fold(0, add).map_or_else(|error| error, Reply::Number)
+    }
 }
 
 /// What is asked of the connection or the node.
@@ -68,13 +165,17 @@ pub enum Session {
     Info(Vec<Bytes>),
     /// `CONFIG GET` with patterns of names.
     Settings(Vec<Bytes>),
+    /// `CLUSTER`.
+    Cluster(ClusterQuery),
+    /// `SELECT`.
+    Select(Database),
     /// Makes the connection as it was in the beginning.
     Reset,
     /// Ends the connection.
     Quit,
 }
 
-/// Values that are stored together, under keys that share a tag.
+/// Values that are stored together. That is atomic for keys that share a tag.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Together {
     /// Keys with their values; of several values for a key the last one counts.
@@ -116,9 +217,66 @@ pub struct Scan {
     pub pattern: Option<Bytes>,
     /// How many there should be on a page, before the pattern is looked at.
     pub count: u32,
+    /// The type that they must have, in lower case.
+    pub kind: Option<Bytes>,
 }
 
 impl Call {
+    /// The keys that it names.
+    #[must_use]
+    pub fn uses(&self) -> Vec<KeyUse<'_>> {
+        let used = |reads, writes| move |key| KeyUse { key, reads, writes };
+        match self {
+            Self::Key(operation) => vec![operation.key_use()],
+            Self::Keys(operations, _) => operations.iter().map(Operation::key_use).collect(),
+            Self::Together(it) => {
+                it.pairs.iter().map(|(key, _)| key).map(used(false, true)).collect()
+            }
+            Self::Transfer(it) => {
+                vec![used(true, it.is_rename)(&it.from), used(false, true)(&it.to)]
+            }
+            Self::Eval(eval) => eval.keys.iter().map(used(false, false)).collect(),
+            Self::Control(Control::Watch(keys)) => keys.iter().map(used(true, false)).collect(),
+            Self::Answered(_)
+            | Self::Session(_)
+            | Self::Scan(_)
+            | Self::Size
+            | Self::Names(_)
+            | Self::FlushDatabase
+            | Self::FlushAll
+            | Self::Scripts(_)
+            | Self::Control(_) => Vec::new(),
+        }
+    }
+
+    /// Whether all of its keys share a tag.
+    #[must_use]
+    pub fn has_one_tag(&self) -> bool {
+        self.uses().windows(2).all(|pair| share_tag(pair[0].key, pair[1].key))
+    }
+
+    /// Whether it may change a key.
+    #[must_use]
+    pub fn writes(&self) -> bool {
+        match self {
+            Self::Key(operation) => operation.writes(),
+            Self::Keys(operations, _) => operations.iter().any(Operation::writes),
+            Self::Eval(eval) => !eval.is_read_only,
+            Self::Together(_)
+            | Self::Transfer(_)
+            | Self::FlushDatabase
+            | Self::FlushAll
+            | Self::Control(Control::Exec) => true,
+            Self::Answered(_)
+            | Self::Session(_)
+            | Self::Scan(_)
+            | Self::Size
+            | Self::Names(_)
+            | Self::Scripts(_)
+            | Self::Control(_) => false,
+        }
+    }
+
     /// Whether somebody may ask for it who has not said who they are.
     #[must_use]
     pub fn is_for_strangers(&self) -> bool {

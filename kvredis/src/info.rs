@@ -1,10 +1,14 @@
-//! What `INFO` and `CONFIG GET` tell of a node.
+//! The replies to `INFO`, `CLUSTER` and `CONFIG GET`.
 
 use bytes::Bytes;
 
 use crate::REDIS_VERSION;
+use crate::call::ClusterQuery;
 use crate::glob;
 use crate::reply::Reply;
+use crate::script::ScriptId;
+
+const SLOTS: i64 = 16384;
 
 /// What a node knows of itself.
 #[derive(Clone, Debug)]
@@ -13,7 +17,9 @@ pub struct Facts {
     pub node: String,
     /// The version of ringkv.
     pub version: &'static str,
-    /// The port for Redis clients.
+    /// The host at which Redis clients reach it.
+    pub host: String,
+    /// The port at which Redis clients reach it.
     pub port: u16,
     /// Seconds since its start.
     pub uptime_seconds: u64,
@@ -21,13 +27,25 @@ pub struct Facts {
     pub connections: usize,
     /// Longest value.
     pub value_bytes_max: usize,
+    /// The most connections at a time.
+    pub connections_max: usize,
+    /// Connections that were accepted since its start.
+    pub connections_total: u64,
+    /// Commands that were answered since its start.
+    pub commands_total: u64,
+    /// Commands that were answered with an error since its start.
+    pub errors_total: u64,
+    /// Resident memory of the process.
+    pub memory_bytes: u64,
+    /// The number of databases.
+    pub databases: u8,
 }
 
 impl Facts {
     /// The answer to `INFO` with these sections; all of them if none is named.
     #[must_use]
     pub fn info(&self, wanted: &[Bytes]) -> Reply {
-        let Self { node, version, port, uptime_seconds, connections, value_bytes_max: _ } = self;
+        let Self { node, version, port, uptime_seconds, connections, memory_bytes, .. } = self;
         let sections = [
             (
                 "Server",
@@ -36,13 +54,41 @@ impl Facts {
                     "redis_mode:standalone".to_owned(),
                     format!("ringkv_version:{version}"),
                     format!("ringkv_node:{node}"),
+                    format!("run_id:{}", self.id()),
                     format!("process_id:{}", std::process::id()),
                     format!("tcp_port:{port}"),
                     format!("uptime_in_seconds:{uptime_seconds}"),
+                    format!("uptime_in_days:{}", uptime_seconds / 86_400),
                 ],
             ),
-            ("Clients", vec![format!("connected_clients:{connections}")]),
+            (
+                "Clients",
+                vec![
+                    format!("connected_clients:{connections}"),
+                    format!("maxclients:{}", self.connections_max),
+                    "blocked_clients:0".to_owned(),
+                ],
+            ),
+            (
+                "Memory",
+                vec![
+                    format!("used_memory:{memory_bytes}"),
+                    format!("used_memory_human:{}M", memory_bytes >> 20),
+                    format!("used_memory_rss:{memory_bytes}"),
+                    "maxmemory:0".to_owned(),
+                    "maxmemory_policy:noeviction".to_owned(),
+                ],
+            ),
             ("Persistence", vec!["loading:0".to_owned(), "aof_enabled:1".to_owned()]),
+            (
+                "Stats",
+                vec![
+                    format!("total_connections_received:{}", self.connections_total),
+                    format!("total_commands_processed:{}", self.commands_total),
+                    format!("total_error_replies:{}", self.errors_total),
+                    "evicted_keys:0".to_owned(),
+                ],
+            ),
             ("Replication", vec!["role:master".to_owned(), "connected_slaves:0".to_owned()]),
             ("Cluster", vec!["cluster_enabled:0".to_owned()]),
         ];
@@ -60,6 +106,55 @@ impl Facts {
         Reply::Text(sections.map(text).collect::<Vec<_>>().join("\r\n"))
     }
 
+    /// The reply to `CLUSTER`. Every node serves every key, so each one reports itself as the owner of all slots.
+    #[must_use]
+    pub fn cluster(&self, query: ClusterQuery) -> Reply {
+        let (id, host, port) =
+            (self.id(), Reply::text(&self.host), Reply::Number(self.port.into()));
+        let slots = vec![Reply::Number(0), Reply::Number(SLOTS - 1)];
+        let map = |pairs: Vec<(&str, Reply)>| {
+            Reply::Map(pairs.into_iter().map(|(name, value)| (Reply::text(name), value)).collect())
+        };
+        match query {
+            ClusterQuery::Id => Reply::text(id),
+            ClusterQuery::Slots => {
+                let node = Reply::Array(vec![host, port, Reply::text(id), map(Vec::new())]);
+                Reply::Array(vec![Reply::Array([slots, vec![node]].concat())])
+            }
+            ClusterQuery::Shards => {
+                let node = map(vec![
+                    ("id", Reply::text(id)),
+                    ("port", port),
+                    ("ip", host.clone()),
+                    ("endpoint", host),
+                    ("role", Reply::text("master")),
+                    ("replication-offset", Reply::Number(0)),
+                    ("health", Reply::text("online")),
+                ]);
+                Reply::Array(vec![map(vec![
+                    ("slots", Reply::Array(slots)),
+                    ("nodes", Reply::Array(vec![node])),
+                ])])
+            }
+            ClusterQuery::Nodes => Reply::Text(format!(
+                "{id} {}:{}@0 myself,master - 0 0 1 connected 0-{}\n",
+                self.host,
+                self.port,
+                SLOTS - 1
+            )),
+            ClusterQuery::Info => Reply::Text(format!(
+                "cluster_state:ok\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{SLOTS}\r\n\
+                 cluster_slots_pfail:0\r\ncluster_slots_fail:0\r\ncluster_known_nodes:1\r\n\
+                 cluster_size:1\r\ncluster_current_epoch:1\r\ncluster_my_epoch:1\r\n"
+            )),
+        }
+    }
+
+    /// 40 hexadecimal digits that identify the node.
+    fn id(&self) -> String {
+        ScriptId::of(self.node.as_bytes()).to_string()
+    }
+
     /// The answer to `CONFIG GET` with these patterns.
     #[must_use]
     pub fn settings(&self, patterns: &[Bytes]) -> Reply {
@@ -67,7 +162,8 @@ impl Facts {
             // Every write is on disk before it is acknowledged.
             ("appendfsync", "always".to_owned()),
             ("appendonly", "yes".to_owned()),
-            ("databases", "1".to_owned()),
+            ("databases", self.databases.to_string()),
+            ("maxclients", self.connections_max.to_string()),
             ("maxmemory", "0".to_owned()),
             ("maxmemory-policy", "noeviction".to_owned()),
             ("port", self.port.to_string()),

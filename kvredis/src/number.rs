@@ -1,5 +1,10 @@
 //! Numbers as Redis reads them.
 
+use bytes::Bytes;
+use rust_decimal::Decimal;
+
+use crate::reply::Reply;
+
 /// Reads a whole number that is written in the one way in which Redis writes it: without blanks, plus, or leading zeros.
 pub fn integer(text: &[u8]) -> Option<i64> {
     let digits = text.strip_prefix(b"-").unwrap_or(text);
@@ -10,9 +15,55 @@ pub fn integer(text: &[u8]) -> Option<i64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
+/// A floating-point number, as a client has written it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Float(String);
+
+impl Float {
+    /// Reads a number without blanks. Infinity is a number, NaN is not.
+    pub fn parse(text: &[u8]) -> Option<Self> {
+        let text = std::str::from_utf8(text).ok()?;
+        text.parse::<f64>().ok().filter(|number| !number.is_nan()).map(|_| Self(text.to_owned()))
+    }
+
+    /// Adds it to a number, or to 0. Redis calculates with 80 bits and prints 17 decimals, so that 0.1 + 0.2 is 0.3.
+    /// Decimal arithmetic gives the same results where binary with 64 bits would not.
+    pub fn added_to(&self, other: Option<&Self>) -> Result<Bytes, Reply> {
+        const DECIMALS: u32 = 17;
+        let texts = [&self.0[..], other.map_or("0", |other| &other.0)];
+        let decimal = |text: &str| text.parse().or_else(|_| Decimal::from_scientific(text)).ok();
+        let [one, two] = texts.map(decimal);
+        if let Some(sum) = one.zip(two).and_then(|(one, two)| one.checked_add(two)) {
+            return Ok(sum.round_dp(DECIMALS).normalize().to_string().into());
+        }
+        match texts.iter().filter_map(|text| text.parse::<f64>().ok()).sum::<f64>() {
+            sum if sum.is_finite() => Ok(sum.to_string().into()),
+            _ => Err(Reply::error("increment would produce NaN or Infinity")),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use super::integer;
+    use super::*;
+
+    #[test]
+    fn sums_are_printed_as_redis_prints_them() {
+        let float = |text: &str| Float::parse(text.as_bytes());
+        let sum = |one, two| float(one).unwrap().added_to(float(two).as_ref());
+        let cases = [
+            ("0.1", "0.2", "0.3"),
+            ("5.0e3", "2.0e2", "5200"),
+            ("-0.25", "0.25", "0"),
+            ("17179869184", "1.5", "17179869185.5"),
+            ("1e30", "0", "1000000000000000000000000000000"),
+        ];
+        for (one, two, expected) in cases {
+            assert_eq!(sum(one, two), Ok(expected.into()));
+        }
+        assert!(sum("+inf", "1").is_err());
+        assert_eq!([" 1", "1 ", "nan", "", "1_0"].map(float), [const { None }; 5]);
+    }
 
     #[test]
     fn a_number_is_written_in_one_way() {

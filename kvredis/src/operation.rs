@@ -4,14 +4,20 @@
 //! that decide by the value read it, and write on the condition that it still has the same version; otherwise they begin
 //! anew. For that, whatever changes when a key expires gives it a new version here.
 
+mod look;
+
 use bytes::{Bytes, BytesMut};
 use kvcore::Version;
 use kvcore::partition::{
     Action, Command, Condition, Lifetime, Record, Settled, Write, WriteOutcome, WriteResult,
 };
 
+use crate::access::KeyUse;
+use crate::hash::{self, Hash, HashRead, HashWrite, is_hash};
+use crate::number::Float;
 use crate::reply::Reply;
 use crate::strings;
+pub use look::Look;
 
 /// What a step may depend on beside the key.
 #[derive(Clone, Copy, Debug)]
@@ -44,6 +50,8 @@ pub enum Effect {
     Write(Vec<Write>),
     /// Answer; there is nothing more to do.
     Answer(Reply),
+    /// Do this write and answer. If its condition fails, continue with [`Event::Begun`].
+    Replace(Write, Reply),
 }
 
 /// When a value expires.
@@ -98,28 +106,6 @@ impl ExpiryRule {
     }
 }
 
-/// What a look at a value tells.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Look {
-    /// The value.
-    Value,
-    /// The bytes between two places, both included; from the end where negative.
-    Range(i64, i64),
-    /// Its length.
-    Length,
-    /// 1 if there is one.
-    Exists,
-    /// `string` or `none`.
-    Type,
-    /// When it expires.
-    Expiry {
-        /// In unix time, not from now on.
-        is_absolute: bool,
-        /// In milliseconds, not seconds.
-        in_millis: bool,
-    },
-}
-
 /// How a write is answered that may not take place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Told {
@@ -168,8 +154,6 @@ pub enum Deed {
         offset: usize,
         /// What is there afterwards.
         part: Bytes,
-        /// How long the value is then, once that is known.
-        length: usize,
     },
     /// Answers with its value and changes when it expires.
     LookAndExpire(Ends),
@@ -177,6 +161,12 @@ pub enum Deed {
     Expire(Ends, ExpiryRule),
     /// Keeps it for ever if it would expire.
     Persist,
+    /// Adds to its floating-point number.
+    AddFloat(Float),
+    /// Reads its hash.
+    ReadHash(HashRead),
+    /// Changes its hash.
+    WriteHash(HashWrite),
 }
 
 /// What a command does to one key.
@@ -216,14 +206,43 @@ impl Operation {
     pub fn reads(&self) -> bool {
         matches!(
             self.deed,
-            Deed::Look(_) | Deed::Exchange { .. } | Deed::Take | Deed::LookAndExpire(_)
+            Deed::Look(_)
+                | Deed::ReadHash(_)
+                | Deed::Exchange { .. }
+                | Deed::Take
+                | Deed::LookAndExpire(_)
         )
     }
 
     /// Whether something may change.
     #[must_use]
     pub fn writes(&self) -> bool {
-        !matches!(self.deed, Deed::Look(_))
+        !matches!(self.deed, Deed::Look(_) | Deed::ReadHash(_))
+    }
+
+    /// How it uses its key.
+    #[must_use]
+    pub fn key_use(&self) -> KeyUse<'_> {
+        KeyUse { key: &self.key, reads: self.reads(), writes: self.writes() }
+    }
+
+    /// Whether it writes depending on the value's type, so that it must run in a transaction once hashes can exist.
+    #[must_use]
+    pub fn writes_by_type(&self) -> bool {
+        self.writes_string() || matches!(self.deed, Deed::WriteHash(_))
+    }
+
+    /// Whether it writes, and must fail on a hash. [`Deed::Add`] fails anyway, because a hash is no number.
+    pub(crate) fn writes_string(&self) -> bool {
+        matches!(
+            self.deed,
+            Deed::Exchange { .. }
+                | Deed::Take
+                | Deed::Append(_)
+                | Deed::Overwrite { .. }
+                | Deed::LookAndExpire(_)
+                | Deed::AddFloat(_)
+        )
     }
 
     /// Whether one write alone is all that it ever does. Several of them to one key can share an entry of the log.
@@ -233,10 +252,10 @@ impl Operation {
     }
 
     /// Says what comes next.
-    pub fn next(&mut self, event: Event, context: &Context) -> Effect {
+    pub fn next(&self, event: Event, context: &Context) -> Effect {
         match event {
             Event::Begun => self.begin(context),
-            Event::Read(record) => self.decide(record, context),
+            Event::Read(record) => self.decide(record, context).unwrap_or_else(Effect::Answer),
             Event::Written(results) => Effect::Answer(self.done(results)),
             Event::Refused(result) => self.refused(&result),
         }
@@ -250,7 +269,12 @@ impl Operation {
         };
         let read = self.write(Action::Read, Condition::Always);
         Effect::Write(match &self.deed {
-            Deed::Look(_) | Deed::Overwrite { .. } | Deed::Persist => return Effect::Read,
+            Deed::Look(_)
+            | Deed::Overwrite { .. }
+            | Deed::Persist
+            | Deed::AddFloat(_)
+            | Deed::ReadHash(_)
+            | Deed::WriteHash(_) => return Effect::Read,
             Deed::Put { value, ends, condition, told: _ } => vec![put(value, *ends, *condition)],
             Deed::Exchange { value, ends, condition } => vec![read, put(value, *ends, *condition)],
             Deed::Delete => vec![self.write(Action::Delete, Condition::Present)],
@@ -276,54 +300,70 @@ impl Operation {
     }
 
     /// Goes on where the value matters.
-    fn decide(&mut self, record: Option<Record>, context: &Context) -> Effect {
-        let version = record.as_ref().map(|record| record.version);
-        let unchanged = version.map_or(Condition::Absent, Condition::Version);
-        let expires_at_ms = record.as_ref().and_then(|record| record.expires_at_ms);
-        match &mut self.deed {
-            Deed::Look(look) => Effect::Answer(look.answer(record.as_ref(), context.now_ms)),
-            Deed::Overwrite { offset, part, length } => {
-                let before = record.as_ref().map(|record| &record.value[..]).unwrap_or_default();
+    fn decide(&self, record: Option<Record>, context: &Context) -> Result<Effect, Reply> {
+        let record = record.as_ref();
+        let unchanged = record.map_or(Condition::Absent, |it| Condition::Version(it.version));
+        let expires_at_ms = record.and_then(|record| record.expires_at_ms);
+        let needs_string = self.writes_string() || matches!(self.deed, Deed::Add(_));
+        if needs_string && record.is_some_and(is_hash) {
+            return Err(wrong_type());
+        }
+        let replace = |value: Bytes, content_type, reply| {
+            let action = Action::Put { value, content_type, lifetime: Lifetime::Kept };
+            Effect::Replace(self.write(action, unchanged), reply)
+        };
+        let content_type = || record.and_then(|record| record.content_type.clone());
+        Ok(match &self.deed {
+            Deed::Look(look) => Effect::Answer(look.answer(record, context.now_ms)),
+            Deed::Overwrite { offset, part } => {
+                let before = record.map(|record| &record.value[..]).unwrap_or_default();
                 if part.is_empty() {
-                    return Effect::Answer(Reply::count(before.len()));
+                    return Ok(Effect::Answer(Reply::count(before.len())));
                 }
-                let end = offset.saturating_add(part.len());
-                *length = end.max(before.len());
-                if *length > context.value_bytes_max {
-                    return Effect::Answer(Reply::error(strings::TOO_LONG));
-                }
-                let mut value = BytesMut::from(before);
-                value.resize(*length, 0);
-                value[*offset..end].copy_from_slice(part);
-                let (value, lifetime) = (value.freeze(), Lifetime::Kept);
-                let content_type = record.and_then(|record| record.content_type);
-                let action = Action::Put { value, content_type, lifetime };
-                Effect::Write(vec![self.write(action, unchanged)])
+                let value = overwritten(before, *offset, part, context)?;
+                replace(value.clone(), content_type(), Reply::count(value.len()))
             }
-            Deed::Expire(ends, rule) => {
-                let ends = *ends;
-                if record.is_some() && rule.allows(expires_at_ms, ends) {
-                    Effect::Write(self.expire(ends, unchanged, context))
-                } else {
-                    Effect::Answer(Reply::flag(false))
+            Deed::AddFloat(by) => {
+                let invalid = || Reply::error(strings::NOT_A_FLOAT);
+                let number = record.map(|record| Float::parse(&record.value).ok_or_else(invalid));
+                let sum = by.added_to(number.transpose()?.as_ref())?;
+                replace(sum.clone(), content_type(), Reply::Bulk(sum))
+            }
+            Deed::ReadHash(read) => Effect::Answer(Hash::of(record)?.read(read)),
+            Deed::WriteHash(write) => {
+                let mut hash = Hash::of(record)?;
+                let (reply, has_changed) = hash.write(write)?;
+                match has_changed.then(|| hash.encode()) {
+                    None => Effect::Answer(reply),
+                    Some(None) => Effect::Replace(self.write(Action::Delete, unchanged), reply),
+                    Some(Some(value)) if value.len() > context.value_bytes_max => {
+                        return Err(Reply::error(format_args!(
+                            "the hash would exceed the value size limit of {} bytes",
+                            context.value_bytes_max
+                        )));
+                    }
+                    Some(Some(value)) => replace(value, Some(hash::CONTENT_TYPE.to_owned()), reply),
                 }
             }
-            Deed::Persist => match expires_at_ms {
-                Some(_) => Effect::Write(self.expire(Ends::Never, unchanged, context)),
-                None => Effect::Answer(Reply::flag(false)),
-            },
+            Deed::Expire(ends, rule) if record.is_some() && rule.allows(expires_at_ms, *ends) => {
+                Effect::Write(self.expire(*ends, unchanged, context))
+            }
+            Deed::Persist if expires_at_ms.is_some() => {
+                Effect::Write(self.expire(Ends::Never, unchanged, context))
+            }
+            Deed::Expire(_, _) | Deed::Persist => Effect::Answer(Reply::flag(false)),
             // The value stood against storing another one. If it is gone since, there is nothing against it any more.
             Deed::Exchange { .. } => match record {
-                Some(record) => Effect::Answer(Reply::Bulk(record.value)),
+                Some(record) => Effect::Answer(Reply::Bulk(record.value.clone())),
                 None => self.begin(context),
             },
+            Deed::Add(_) => Effect::Answer(Reply::error(strings::NOT_AN_INTEGER)),
             Deed::Put { .. }
             | Deed::Delete
             | Deed::Take
-            | Deed::Add(_)
             | Deed::Append(_)
             | Deed::LookAndExpire(_) => nonsense(),
-        }
+        })
     }
 
     /// The answer once something has taken effect.
@@ -353,8 +393,11 @@ impl Operation {
                 Some(WriteResult::Counted { version: _, number }) => Reply::Number(*number),
                 _ => unread(),
             },
-            Deed::Overwrite { length, .. } => Reply::count(*length),
-            Deed::Look(_) => unread(),
+            Deed::Look(_)
+            | Deed::Overwrite { .. }
+            | Deed::AddFloat(_)
+            | Deed::ReadHash(_)
+            | Deed::WriteHash(_) => unread(),
         }
     }
 
@@ -363,14 +406,16 @@ impl Operation {
         let text = match result {
             WriteResult::ConditionFailed(current) => return self.overtaken(*current),
             WriteResult::Absent => return self.overtaken(None),
-            WriteResult::NotANumber(_) => strings::NOT_AN_INTEGER,
-            WriteResult::Overflow(_) => "increment or decrement would overflow",
+            // The error depends on the type.
+            WriteResult::NotANumber(_) => return Effect::Read,
+            WriteResult::Overflow(_) => strings::OVERFLOW,
             WriteResult::TooLong { .. } => strings::TOO_LONG,
             WriteResult::Put(_)
             | WriteResult::Deleted(_)
             | WriteResult::Counted { .. }
             | WriteResult::Touched(_)
             | WriteResult::Read(_)
+            | WriteResult::Checked
             | WriteResult::Unread => return nonsense(),
         };
         Effect::Answer(Reply::error(text))
@@ -387,10 +432,14 @@ impl Operation {
                 Effect::Answer(Reply::flag(false))
             }
             Deed::Exchange { .. } if current.is_none() => Effect::Answer(Reply::Null),
-            Deed::Exchange { .. } | Deed::Overwrite { .. } | Deed::Expire(_, _) | Deed::Persist => {
-                Effect::Read
-            }
-            Deed::Look(_) | Deed::Add(_) | Deed::Append(_) => nonsense(),
+            Deed::Exchange { .. } | Deed::Expire(_, _) | Deed::Persist => Effect::Read,
+            Deed::Look(_)
+            | Deed::Add(_)
+            | Deed::Append(_)
+            | Deed::Overwrite { .. }
+            | Deed::AddFloat(_)
+            | Deed::ReadHash(_)
+            | Deed::WriteHash(_) => nonsense(),
         }
     }
 
@@ -414,49 +463,26 @@ impl Operation {
     }
 }
 
-impl Look {
-    fn answer(self, record: Option<&Record>, now_ms: u64) -> Reply {
-        let Some(record) = record else {
-            return match self {
-                Self::Value => Reply::Null,
-                Self::Range(_, _) => Reply::Bulk(Bytes::new()),
-                Self::Length | Self::Exists => Reply::Number(0),
-                Self::Type => Reply::status("none"),
-                Self::Expiry { .. } => Reply::Number(-2),
-            };
-        };
-        match self {
-            Self::Value => Reply::Bulk(record.value.clone()),
-            Self::Range(first, last) => Reply::Bulk(range(&record.value, first, last)),
-            Self::Length => Reply::count(record.value.len()),
-            Self::Exists => Reply::Number(1),
-            Self::Type => Reply::status("string"),
-            Self::Expiry { is_absolute, in_millis } => match record.expires_at_ms {
-                None => Reply::Number(-1),
-                Some(at_ms) => {
-                    let since_ms = if is_absolute { 0 } else { now_ms };
-                    let millis = at_ms.saturating_sub(since_ms);
-                    let number = if in_millis { millis } else { millis.saturating_add(500) / 1000 };
-                    Reply::Number(i64::try_from(number).unwrap_or(i64::MAX))
-                }
-            },
-        }
+/// A value with a part written over it, padded with zeros.
+fn overwritten(
+    before: &[u8],
+    offset: usize,
+    part: &[u8],
+    context: &Context,
+) -> Result<Bytes, Reply> {
+    let end = offset.saturating_add(part.len());
+    let length = end.max(before.len());
+    if length > context.value_bytes_max {
+        return Err(Reply::error(strings::TOO_LONG));
     }
+    let mut value = BytesMut::from(before);
+    value.resize(length, 0);
+    value[offset..end].copy_from_slice(part);
+    Ok(value.freeze())
 }
 
-/// The part of a value between two places, both included.
-fn range(value: &Bytes, first: i64, last: i64) -> Bytes {
-    let length = i64::try_from(value.len()).expect("it is in memory");
-    if first < 0 && last < 0 && first > last {
-        return Bytes::new();
-    }
-    let place = |at: i64| if at < 0 { at.saturating_add(length).max(0) } else { at };
-    let (first, last) = (place(first), place(last).min(length - 1));
-    if length == 0 || first > last {
-        return Bytes::new();
-    }
-    let place = |at: i64| usize::try_from(at).expect("it lies within the value");
-    value.slice(place(first)..=place(last))
+pub(crate) fn wrong_type() -> Reply {
+    Reply::Error(strings::WRONG_TYPE.to_owned())
 }
 
 fn unread() -> Reply {

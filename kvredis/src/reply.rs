@@ -1,8 +1,14 @@
 //! Replies, and their bytes in both versions of the protocol.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
+
+/// The most bytes of values in a reply that combines several values.
+pub const REPLY_BYTES_MAX: usize = 16 << 20;
 
 /// A version of the protocol.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -25,8 +31,8 @@ impl Protocol {
     }
 }
 
-/// What a command is answered with.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// What a command is answered with. Nodes send replies to each other, so add new variants at the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// A word such as `OK`.
     Status(Cow<'static, str>),
@@ -49,11 +55,13 @@ pub enum Reply {
     /// An integer of any size, as text; a bulk string in RESP2.
     BigNumber(String),
     /// Replies in order.
-    Array(Vec<Reply>),
+    Array(#[serde(deserialize_with = "nested")] Vec<Reply>),
     /// Replies in no order; an array in RESP2.
-    Set(Vec<Reply>),
+    Set(#[serde(deserialize_with = "nested")] Vec<Reply>),
     /// Names with their values; an array of both in turn in RESP2.
-    Map(Vec<(Reply, Reply)>),
+    Map(#[serde(deserialize_with = "nested")] Vec<(Reply, Reply)>),
+    /// An array of pairs; an array of both parts in turn in RESP2.
+    Pairs(#[serde(deserialize_with = "nested")] Vec<(Reply, Reply)>),
 }
 
 impl Reply {
@@ -110,10 +118,22 @@ impl Reply {
             Self::Array(items) | Self::Set(items) => {
                 items.iter().map(|item| item.value_bytes().max(ITEM_BYTES)).sum()
             }
-            Self::Map(pairs) => {
+            Self::Map(pairs) | Self::Pairs(pairs) => {
                 pairs.iter().map(|(name, value)| name.value_bytes() + value.value_bytes()).sum()
             }
         }
+    }
+
+    /// The reply, or an error if it is larger than [`REPLY_BYTES_MAX`].
+    #[must_use]
+    pub fn bounded(self) -> Self {
+        if self.value_bytes() <= REPLY_BYTES_MAX { self } else { Self::too_large() }
+    }
+
+    /// The error for a reply that is larger than [`REPLY_BYTES_MAX`].
+    #[must_use]
+    pub fn too_large() -> Self {
+        Self::error(format_args!("the total size of the values exceeds {REPLY_BYTES_MAX} bytes"))
     }
 
     /// Adds the reply's bytes.
@@ -136,7 +156,15 @@ impl Reply {
             Self::Double(text) | Self::BigNumber(text) => bulk(output, b'$', &[text.as_bytes()]),
             Self::Array(items) => list(output, b'*', items, protocol),
             Self::Set(items) => list(output, if is_third { b'~' } else { b'*' }, items, protocol),
-            Self::Map(pairs) => {
+            Self::Pairs(pairs) if is_third => {
+                head(output, b'*', length(pairs.len()));
+                for (name, value) in pairs {
+                    head(output, b'*', 2);
+                    name.write(protocol, output);
+                    value.write(protocol, output);
+                }
+            }
+            Self::Map(pairs) | Self::Pairs(pairs) => {
                 let (kind, parts) = if is_third { (b'%', 1) } else { (b'*', 2) };
                 head(output, kind, length(pairs.len() * parts));
                 for (name, value) in pairs {
@@ -146,6 +174,21 @@ impl Reply {
             }
         }
     }
+}
+
+/// Decodes the items of a reply from another node, unless they are nested so deeply that the stack could overflow.
+fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(items: D) -> Result<T, D::Error> {
+    /// Twice what a script can return.
+    const DEPTH_MAX: usize = 256;
+    thread_local!(static DEPTH: Cell<usize> = const { Cell::new(0) });
+    let depth = DEPTH.get();
+    if depth >= DEPTH_MAX {
+        return Err(D::Error::custom("the reply is nested too deeply"));
+    }
+    DEPTH.set(depth + 1);
+    let items = T::deserialize(items);
+    DEPTH.set(depth);
+    items
 }
 
 fn length(length: usize) -> i64 {
@@ -205,6 +248,15 @@ mod tests {
         let mut output = BytesMut::new();
         reply.write(protocol, &mut output);
         String::from_utf8(output.to_vec()).unwrap().replace("\r\n", "|")
+    }
+
+    #[test]
+    fn a_reply_from_another_node_has_a_bounded_depth() {
+        for (depth, is_accepted) in [(200, true), (300, false), (200, true)] {
+            let reply = (0..depth).fold(Reply::OK, |inner, _| Reply::Array(vec![inner]));
+            let bytes = kvcore::codec::encode(&reply);
+            assert_eq!(kvcore::codec::decode::<Reply>(&bytes).is_ok(), is_accepted, "{depth}");
+        }
     }
 
     #[test]

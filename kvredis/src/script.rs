@@ -64,6 +64,12 @@ impl Script {
         Ok(Self { id: ScriptId::of(&text), text, code_offset, is_read_only })
     }
 
+    /// A copy that does not keep the buffer of its request in memory.
+    #[must_use]
+    pub fn detached(&self) -> Self {
+        Self { text: Bytes::copy_from_slice(&self.text), ..*self }
+    }
+
     /// The digest by which `EVALSHA` names it.
     #[must_use]
     pub fn id(&self) -> ScriptId {
@@ -110,6 +116,12 @@ fn forbids_writes(line: &str) -> Result<bool, Reply> {
         }
     }
     Ok(forbids)
+}
+
+/// The reply to an `EVALSHA` of a script that no node has.
+#[must_use]
+pub fn no_script() -> Reply {
+    Reply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned())
 }
 
 /// An error that a script cannot catch, such as an exceeded limit. All writes of the script are discarded.

@@ -1,13 +1,17 @@
 //! The commands: their names, how many arguments they take, and where their keys stand.
 
 mod expiry;
+mod hashes;
 mod keys;
+mod keyspace;
 mod session;
+mod transactions;
 
 use bytes::Bytes;
 
 use crate::call::Call;
-use crate::number::integer;
+use crate::database::Database;
+use crate::number::{Float, integer};
 use crate::reply::Reply;
 use crate::strings;
 
@@ -28,12 +32,13 @@ pub struct Row {
 const NO_KEY: [i64; 3] = [0, 0, 0];
 const ONE_KEY: [i64; 3] = [1, 1, 1];
 const ALL_KEYS: [i64; 3] = [1, -1, 1];
+const TWO_KEYS: [i64; 3] = [1, 2, 1];
 const PAIRS: [i64; 3] = [1, -1, 2];
 
 macro_rules! rows {
-    ($($(#[$only:meta])* $name:literal $arity:literal $flags:literal $keys:ident $parse:path;)+) => {
+    ($($name:literal $arity:literal $flags:literal $keys:ident $parse:path;)+) => {
         /// All commands, those first that are used most.
-        const ROWS: &[Row] = &[$($(#[$only])* Row {
+        const ROWS: &[Row] = &[$(Row {
             name: $name, arity: $arity, flags: $flags, keys: $keys, parse: $parse,
         }),+];
     };
@@ -73,8 +78,43 @@ rows! {
     "touch" -2 "readonly fast" ALL_KEYS keys::exists;
     "type" 2 "readonly fast" ONE_KEY keys::kind;
     "unlink" -2 "write fast" ALL_KEYS keys::del;
-    "scan" -2 "readonly" NO_KEY keys::scan;
-    "dbsize" 1 "readonly fast" NO_KEY keys::dbsize;
+    "scan" -2 "readonly" NO_KEY keyspace::scan;
+    "dbsize" 1 "readonly fast" NO_KEY keyspace::dbsize;
+    "keys" 2 "readonly" NO_KEY keyspace::keys;
+    "flushall" -1 "write" NO_KEY keyspace::flushall;
+    "flushdb" -1 "write" NO_KEY keyspace::flushdb;
+    "copy" -3 "write denyoom" TWO_KEYS keyspace::copy;
+    "rename" 3 "write" TWO_KEYS keyspace::rename;
+    "renamenx" 3 "write fast" TWO_KEYS keyspace::renamenx;
+    "incrbyfloat" 3 "write denyoom fast" ONE_KEY keys::incrbyfloat;
+    "eval" -3 "noscript stale movablekeys" NO_KEY transactions::eval;
+    "eval_ro" -3 "readonly noscript stale movablekeys" NO_KEY transactions::eval;
+    "evalsha" -3 "noscript stale movablekeys" NO_KEY transactions::eval;
+    "evalsha_ro" -3 "readonly noscript stale movablekeys" NO_KEY transactions::eval;
+    "script" -2 "noscript" NO_KEY transactions::script;
+    "multi" 1 "noscript loading stale fast" NO_KEY transactions::multi;
+    "exec" 1 "noscript loading stale" NO_KEY transactions::exec;
+    "discard" 1 "noscript loading stale fast" NO_KEY transactions::discard;
+    "watch" -2 "noscript loading stale fast" ALL_KEYS transactions::watch;
+    "unwatch" 1 "noscript loading stale fast" NO_KEY transactions::unwatch;
+    "hdel" -3 "write fast" ONE_KEY hashes::hdel;
+    "hexists" 3 "readonly fast" ONE_KEY hashes::hexists;
+    "hget" 3 "readonly fast" ONE_KEY hashes::hget;
+    "hgetall" 2 "readonly" ONE_KEY hashes::hgetall;
+    "hincrby" 4 "write denyoom fast" ONE_KEY hashes::hincrby;
+    "hincrbyfloat" 4 "write denyoom fast" ONE_KEY hashes::hincrbyfloat;
+    "hkeys" 2 "readonly" ONE_KEY hashes::hkeys;
+    "hlen" 2 "readonly fast" ONE_KEY hashes::hlen;
+    "hmget" -3 "readonly fast" ONE_KEY hashes::hmget;
+    "hmset" -4 "write denyoom fast" ONE_KEY hashes::hmset;
+    "hrandfield" -2 "readonly" ONE_KEY hashes::hrandfield;
+    "hscan" -3 "readonly" ONE_KEY hashes::hscan;
+    "hset" -4 "write denyoom fast" ONE_KEY hashes::hset;
+    "hsetnx" 4 "write denyoom fast" ONE_KEY hashes::hsetnx;
+    "hstrlen" 3 "readonly fast" ONE_KEY hashes::hstrlen;
+    "hvals" 2 "readonly" ONE_KEY hashes::hvals;
+    "cluster" -2 "stale" NO_KEY session::cluster;
+    "time" 1 "loading stale fast" NO_KEY session::time;
     "auth" -2 "noscript loading stale fast no_auth" NO_KEY session::auth;
     "client" -2 "noscript loading stale" NO_KEY session::client;
     "command" -1 "loading stale" NO_KEY session::command;
@@ -87,23 +127,6 @@ rows! {
     "readonly" 1 "loading stale fast" NO_KEY session::readonly;
     "reset" 1 "noscript loading stale fast no_auth" NO_KEY session::reset;
     "select" 2 "loading stale fast" NO_KEY session::select;
-    #[cfg(feature = "faults")]
-    "flushall" -1 "write" NO_KEY clear;
-    #[cfg(feature = "faults")]
-    "flushdb" -1 "write" NO_KEY clear;
-    // The test suite of Redis removes all functions before it begins.
-    #[cfg(feature = "faults")]
-    "function" 2 "write" NO_KEY nothing;
-}
-
-#[cfg(feature = "faults")]
-fn clear(_: &Arguments<'_>) -> Result<Call, Reply> {
-    Ok(Call::Clear)
-}
-
-#[cfg(feature = "faults")]
-fn nothing(_: &Arguments<'_>) -> Result<Call, Reply> {
-    Ok(Call::Answered(Reply::OK))
 }
 
 /// The words of a request, and when it came.
@@ -112,13 +135,31 @@ struct Arguments<'a> {
     name: &'static str,
     /// All words, the name included.
     words: &'a [Bytes],
+    origin: Origin,
+}
+
+/// When and where a request is executed.
+#[derive(Clone, Copy, Debug)]
+pub struct Origin {
     /// Unix time in milliseconds.
-    now_ms: u64,
+    pub now_ms: u64,
+    /// The selected database.
+    pub database: Database,
 }
 
 impl Arguments<'_> {
     fn key(&self) -> Bytes {
-        self.word(1)
+        self.stored(&self.words[1])
+    }
+
+    fn stored(&self, key: &Bytes) -> Bytes {
+        self.origin.database.stored(key)
+    }
+
+    /// The words from a position on, as pairs.
+    fn pairs(&self, from: usize) -> Result<impl Iterator<Item = (Bytes, Bytes)>, Reply> {
+        let (pairs, []) = self.words[from..].as_chunks() else { return Err(self.wrong_number()) };
+        Ok(pairs.iter().map(|[one, other]| (one.clone(), other.clone())))
     }
 
     fn word(&self, place: usize) -> Bytes {
@@ -127,6 +168,10 @@ impl Arguments<'_> {
 
     fn number(&self, place: usize) -> Result<i64, Reply> {
         number(&self.words[place])
+    }
+
+    fn float(&self, place: usize) -> Result<Float, Reply> {
+        Float::parse(&self.words[place]).ok_or_else(|| Reply::error(strings::NOT_A_FLOAT))
     }
 
     /// For a number of arguments that the table alone does not tell.
@@ -152,17 +197,33 @@ fn row(name: &[u8]) -> Option<&'static Row> {
     ROWS.iter().find(|row| row.name.as_bytes().eq_ignore_ascii_case(name))
 }
 
-/// Understands a request: the name of a command and its arguments, at this unix time in milliseconds.
+/// Understands a request: the name of a command and its arguments. The call names stored keys.
 ///
 /// # Errors
 /// The reply that says what is wrong.
-pub fn parse(request: &[Bytes], now_ms: u64) -> Result<Call, Reply> {
+pub fn parse(request: &[Bytes], origin: Origin) -> Result<Call, Reply> {
+    let row = look_up(request)?;
+    (row.parse)(&Arguments { name: row.name, words: request, origin })
+}
+
+/// Checks that a request names a supported command and has the right number of arguments.
+///
+/// # Errors
+/// The reply that says what is wrong.
+pub fn check(request: &[Bytes]) -> Result<(), Reply> {
+    look_up(request).map(drop)
+}
+
+/// The command of a request, if it is known and has the right number of arguments.
+pub(crate) fn look_up(request: &[Bytes]) -> Result<&'static Row, Reply> {
     let Some(name) = request.first() else { return syntax() };
     let row = row(name).ok_or_else(|| unknown(request))?;
-    if !row.takes(request.len()) {
-        return Err(wrong_number(row.name));
-    }
-    (row.parse)(&Arguments { name: row.name, words: request, now_ms })
+    if row.takes(request.len()) { Ok(row) } else { Err(wrong_number(row.name)) }
+}
+
+/// The name of a supported command, in lower case.
+pub(crate) fn name_of(word: &[u8]) -> Option<&'static str> {
+    row(word).map(|row| row.name)
 }
 
 impl Row {

@@ -51,6 +51,7 @@ mod rate_limits;
 mod read_only;
 mod recovered;
 mod redis;
+mod redis_transactions;
 mod released;
 mod repaired;
 mod replaced;

@@ -12,7 +12,7 @@ use integration_tests::wire::{Exchange, Reply, Request, Wire};
 /// Longer than a node takes to answer, whatever happens.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-async fn http(cluster: &Cluster, request: &Request) -> anyhow::Result<Reply> {
+pub async fn http(cluster: &Cluster, request: &Request) -> anyhow::Result<Reply> {
     let mut wire = Wire::new(cluster.node(0).client_address());
     wait_for("an answer", READY_DEADLINE, async || match wire.exchange(request, PATIENCE).await {
         Exchange::Answered(reply) if reply.status < 500 => Ok(reply),

@@ -25,6 +25,9 @@ pub struct ClusterSettings {
     /// Milliseconds without a leader after which a replica starts an election.
     #[serde(default)]
     pub election_timeout_ms: u64,
+    /// Whether Redis clients can select the databases 1 to 15.
+    #[serde(default)]
+    pub redis_databases: bool,
 }
 
 /// The body of `POST /v1/admin/settings`. Omitted settings are unchanged.
@@ -61,4 +64,7 @@ pub struct SettingsRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 800, maximum = 20_000)]
     pub election_timeout_ms: Option<u64>,
+    /// Enable the Redis databases 1 to 15, permanently. No key may start with `redis-db/N/` yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub enable_redis_databases: bool,
 }

@@ -61,6 +61,9 @@ pub struct ClusterSettings {
     /// The election timeout in milliseconds; none for the default.
     #[serde(with = "Since::<9>")]
     pub election_timeout_ms: Option<u64>,
+    /// Whether Redis clients can select the databases 1 to 15.
+    #[serde(with = "Since::<11>")]
+    pub redis_databases: bool,
 }
 
 /// Bytes per second of copies unless set otherwise: a fifth of what one core can send, checksum and
@@ -93,6 +96,7 @@ impl ClusterSettings {
             group0_voters: None,
             scrub_every_ms: None,
             election_timeout_ms: None,
+            redis_databases: false,
         }
     }
 
@@ -161,13 +165,18 @@ pub struct SettingsChange {
     /// The election timeout in milliseconds.
     #[serde(with = "Since::<9>")]
     pub election_timeout_ms: Option<u64>,
+    /// Whether to enable the Redis databases 1 to 15. They cannot be disabled again.
+    #[serde(with = "Since::<11>")]
+    pub enable_redis_databases: bool,
 }
 
 impl SettingsChange {
     /// The feature level from which on such a change can be made.
     #[must_use]
     pub fn since(&self) -> Level {
-        if self.election_timeout_ms.is_some() {
+        if self.enable_redis_databases {
+            Level::ELEVENTH
+        } else if self.election_timeout_ms.is_some() {
             Level::NINTH
         } else if self.scrub_every_ms.is_some() {
             Level::THIRD
@@ -190,6 +199,7 @@ impl ClusterSettings {
             group0_voters,
             scrub_every_ms,
             election_timeout_ms,
+            enable_redis_databases,
         } = change;
         self.copy.bytes_per_second = copy_bytes_per_second.unwrap_or(self.copy.bytes_per_second);
         self.copy.moves_per_node = moves_per_node.map_or(self.copy.moves_per_node, |it| it.max(1));
@@ -198,5 +208,6 @@ impl ClusterSettings {
         self.group0_voters = group0_voters.or(self.group0_voters);
         self.scrub_every_ms = scrub_every_ms.or(self.scrub_every_ms);
         self.election_timeout_ms = election_timeout_ms.or(self.election_timeout_ms);
+        self.redis_databases |= enable_redis_databases;
     }
 }

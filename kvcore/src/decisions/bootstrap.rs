@@ -319,6 +319,7 @@ pub fn first_state(
         level: candidates.iter().map(|it| it.level).min().unwrap_or_default(),
     })?;
     state.settings.election_timeout_ms = options.election_timeout_ms;
+    state.settings.redis_databases = state.level >= Level::ELEVENTH;
     Ok(state)
 }
 

@@ -384,6 +384,7 @@ fn perform<R: Records>(
             store(state, records, key, Record { expires_at_ms, ..record })?;
             Ok(WriteResult::Touched(version))
         }
+        Action::Check => Ok(WriteResult::Checked),
         Action::Read => {
             let record = live_record(state, records, &key)?;
             Ok(WriteResult::Read(record.map(|record| state.offset.show(record).encode())))
@@ -586,6 +587,6 @@ fn refused<R: Records>(
     if condition == Condition::Always {
         return Ok(None);
     }
-    let current = live_head(state, records, key)?.map(|head| head.version);
-    Ok((!condition.holds(current)).then_some(current))
+    let current = live_head(state, records, key)?.map(|head| state.offset.show_head(head));
+    Ok((!condition.holds(current)).then_some(current.map(|head| head.version)))
 }

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::record::Record;
+use super::record::{Record, RecordHead};
 
 /// Leaders disagree about the wall clock by less than this. The offset ignores such differences.
 pub const JITTER_MS: u64 = 1000;
@@ -38,6 +38,12 @@ impl ClockOffset {
     #[must_use]
     pub fn show(self, record: Record) -> Record {
         Record { expires_at_ms: record.expires_at_ms.map(|at_ms| self.to_wall(at_ms)), ..record }
+    }
+
+    /// The same for a record's version and expiry.
+    #[must_use]
+    pub fn show_head(self, head: RecordHead) -> RecordHead {
+        RecordHead { expires_at_ms: head.expires_at_ms.map(|at_ms| self.to_wall(at_ms)), ..head }
     }
 
     /// The same for a record's bytes. Bytes that are no record are returned as they are.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::clock::Stamp;
+use super::record::RecordHead;
 use super::write::{Action, Write, short_content_type};
 use crate::codec::{self, DecodeError, Since};
 use crate::ids::{LogIndex, Version};
@@ -42,17 +43,27 @@ pub enum Condition {
     Present,
     /// The key is present with this version (`If-Match: "V"`).
     Version(Version),
+    /// The key is present with this version and this expiry, in wall time. A touch changes only the expiry. Since
+    /// feature level 11.
+    Unchanged(RecordHead),
 }
 
 impl Condition {
-    /// Whether the condition holds of a key with this current version.
+    /// The condition that a key is still as a client has read it.
     #[must_use]
-    pub fn holds(self, current: Option<Version>) -> bool {
+    pub fn still(read: Option<RecordHead>) -> Self {
+        read.map_or(Self::Absent, Self::Unchanged)
+    }
+
+    /// Whether the condition holds of a key, whose expiry is given in wall time.
+    #[must_use]
+    pub fn holds(self, current: Option<RecordHead>) -> bool {
         match self {
             Self::Always => true,
             Self::Absent => current.is_none(),
             Self::Present => current.is_some(),
-            Self::Version(version) => current == Some(version),
+            Self::Version(version) => current.is_some_and(|head| head.version == version),
+            Self::Unchanged(head) => current == Some(head),
         }
     }
 }
@@ -241,7 +252,7 @@ impl Command {
         match self {
             Self::Put { .. } | Self::Delete { .. } | Self::Restore { .. } => true,
             Self::Write(_) | Self::Batch(_) | Self::Series(_) => {
-                self.writes().iter().any(|write| write.action != Action::Read)
+                self.writes().iter().any(|write| write.action.changes_key())
             }
             Self::Truncate { .. }
             | Self::Verify
@@ -333,6 +344,13 @@ impl Command {
     #[must_use]
     pub fn since(&self) -> Level {
         match self {
+            Self::Put { condition: Condition::Unchanged(_), .. }
+            | Self::Delete { condition: Condition::Unchanged(_), .. } => Level::ELEVENTH,
+            Self::Write(_) | Self::Batch(_) | Self::Series(_)
+                if self.writes().iter().any(Write::validates) =>
+            {
+                Level::ELEVENTH
+            }
             Self::Put { .. } | Self::Delete { .. } | Self::Truncate { .. } | Self::Verify => {
                 Level::FIRST
             }

@@ -5,6 +5,7 @@
 //! It is written by hand because the value is served out of the stored bytes without a copy.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::ids::Version;
@@ -27,7 +28,7 @@ pub struct Record {
 }
 
 /// What a condition asks of a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordHead {
     /// Version that the write of the value was given.
     pub version: Version,

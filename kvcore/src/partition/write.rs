@@ -64,6 +64,16 @@ pub enum Action {
     },
     /// Read the value as the writes before in the same batch leave it.
     Read,
+    /// Nothing: only the condition counts. Since feature level 11.
+    Check,
+}
+
+impl Action {
+    /// Whether it may change its key.
+    #[must_use]
+    pub fn changes_key(&self) -> bool {
+        !matches!(self, Self::Read | Self::Check)
+    }
 }
 
 /// How long a value is kept.
@@ -129,6 +139,8 @@ pub enum WriteResult {
         /// How long it may be.
         bytes_max: u32,
     },
+    /// The condition of an [`Action::Check`] holds. Since feature level 11.
+    Checked,
 }
 
 impl WriteResult {
@@ -141,7 +153,8 @@ impl WriteResult {
             | Self::Counted { .. }
             | Self::Touched(_)
             | Self::Read(_)
-            | Self::Unread => true,
+            | Self::Unread
+            | Self::Checked => true,
             Self::ConditionFailed(_)
             | Self::Absent
             | Self::NotANumber(_)
@@ -212,8 +225,14 @@ impl Write {
             Action::Put { lifetime, .. }
             | Action::Increment { lifetime, .. }
             | Action::Touch { lifetime } => matches!(lifetime, Lifetime::Until(_)),
-            Action::Delete | Action::Append { .. } | Action::Read => false,
+            Action::Delete | Action::Append { .. } | Action::Read | Action::Check => false,
         }
+    }
+
+    /// Whether it uses the action or the condition with which transactions validate their reads.
+    #[must_use]
+    pub fn validates(&self) -> bool {
+        self.action == Action::Check || matches!(self.condition, Condition::Unchanged(_))
     }
 
     /// What room the write needs.
@@ -223,7 +242,9 @@ impl Write {
             Action::Put { .. } | Action::Increment { .. } | Action::Append { .. } => {
                 Room::ForValues
             }
-            Action::Delete | Action::Touch { .. } | Action::Read => Room::ToMakeRoom,
+            Action::Delete | Action::Touch { .. } | Action::Read | Action::Check => {
+                Room::ToMakeRoom
+            }
         }
     }
 
@@ -236,7 +257,11 @@ impl Write {
             | Action::Append { value, content_type, value_bytes_max: _ } => {
                 value.len() + content_type.as_ref().map_or(0, String::len)
             }
-            Action::Delete | Action::Increment { .. } | Action::Touch { .. } | Action::Read => 0,
+            Action::Delete
+            | Action::Increment { .. }
+            | Action::Touch { .. }
+            | Action::Read
+            | Action::Check => 0,
         };
         OVERHEAD + self.key.len() + action + self.once.as_ref().map_or(0, |once| once.name.len())
     }

@@ -27,6 +27,10 @@ pub struct Args {
     /// it for slow disks or distant zones.
     #[arg(long, value_parser = throttle::parse_span, value_name = "DURATION")]
     election_timeout: Option<Duration>,
+    /// Enable the Redis databases 1 to 15 in an upgraded cluster. This cannot be undone, and fails if
+    /// a key already starts with `redis-db/N/`.
+    #[arg(long)]
+    enable_redis_databases: bool,
 }
 
 /// Runs the command.
@@ -36,6 +40,7 @@ pub async fn run(globals: &Globals, args: &Args) -> Result<(), Failure> {
         membership_voters: args.membership_voters,
         scrub_every_ms: args.scrub_every.map(throttle::millis),
         election_timeout_ms: args.election_timeout.map(throttle::millis),
+        enable_redis_databases: args.enable_redis_databases,
         ..args.copies.request()
     };
     throttle::change(globals, &args.copies, &change, throttle::Shown::All).await

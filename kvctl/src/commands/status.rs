@@ -85,6 +85,11 @@ fn screen(globals: &Globals, status: &ClusterStatus) -> String {
     text.push('\n');
     text.push_str(&cluster_lines(status));
     text.push_str(&plan_lines(status));
+    if !status.redis_rejected.is_empty() {
+        let counts = status.redis_rejected.iter().map(|(name, count)| format!("{name} ({count})"));
+        let counts = counts.collect::<Vec<_>>().join(", ");
+        text.push_str(&entry("redis", &format!("rejected as unsupported: {counts}")));
+    }
     let alarm = |alarm: &Alarm| entry("alarm", &format!("{}: {}", alarm.code, alarm.detail));
     text.extend(status.alarms.iter().map(alarm));
     text

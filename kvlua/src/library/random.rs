@@ -42,6 +42,7 @@ pub(super) fn register(math: &Library<'_>) -> Result<()> {
     })
 }
 
+/// Every run starts with a random seed, as in Redis 7. Only the leader runs a script.
 pub(super) fn reset(lua: &Lua) {
-    lua.set_app_data(Generator::new(0));
+    lua.set_app_data(Generator::new(rand::random()));
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kvcore::Settings;
 use kvcore::partition::Limits;
+use kvredis::multi::CrossTag;
 use placement::{NodeName, Weight, Zone};
 use storage::StorageSettings;
 
@@ -16,6 +17,7 @@ use super::sizing::MEMORY_BYTES_MIN;
 use super::value::{ByteSize, HostPort, Setting, Shape};
 use crate::frontend::limits::ClientLimits;
 use crate::observability::logging::LogFormat;
+use crate::redis::{Pipeline, RedisOptions};
 
 /// Most seeds: a few suffice to find any cluster.
 const SEEDS_MAX: usize = 64;
@@ -146,6 +148,16 @@ settings! {
     peer_addr: SocketAddr = loopback(7401);
     /// Listen address for the Redis protocol, which is disabled unless this is set.
     redis_addr: Option<SocketAddr> = None;
+    /// What MSET, and MULTI without WATCH, do with keys that have different tags: `reject` returns CROSSSLOT, and
+    /// `split` applies each tag's part atomically.
+    redis_cross_tag: CrossTag = CrossTag::Reject;
+    /// How pipelined Redis commands run: `ordered` one after another, or `parallel` if their tags differ.
+    redis_pipeline: Pipeline = Pipeline::Ordered;
+    /// Allow FLUSHALL, and FLUSHDB in database 0. Both delete the keys of HTTP clients too.
+    redis_allow_flush: bool = false;
+    /// Address that CLUSTER SLOTS returns to Redis Cluster clients; defaults to the address that the client connected
+    /// to.
+    advertise_redis_addr: Option<HostPort> = None;
     /// Address that clients use to reach the node; defaults to client_addr.
     advertise_client_addr: Option<HostPort> = None;
     /// Address that other nodes use to reach the node; defaults to peer_addr.
@@ -335,6 +347,18 @@ impl Config {
     pub fn all_host_names(&self) -> Vec<String> {
         let own = self.advertise_client_addr.iter().map(|address| address.host().to_owned());
         self.host_names.iter().cloned().chain(own).collect()
+    }
+
+    /// The settings of the Redis frontend.
+    #[must_use]
+    pub fn redis_options(&self) -> RedisOptions {
+        let advertised = self.advertise_redis_addr.as_ref();
+        RedisOptions {
+            cross_tag: self.redis_cross_tag,
+            pipeline: self.redis_pipeline,
+            allows_flush: self.redis_allow_flush,
+            advertised: advertised.map(|address| (address.host().to_owned(), address.port())),
+        }
     }
 
     /// The limits of the HTTP face.

@@ -5,9 +5,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kvredis::multi::CrossTag;
 use placement::{NodeName, Weight, Zone};
 
 use crate::observability::logging::LogFormat;
+use crate::redis::Pipeline;
 use crate::runtime::clock::parse_duration;
 
 /// How often, and with what, a flag is given.
@@ -107,6 +109,12 @@ impl Setting for ByteSize {
 pub struct HostPort(String);
 
 impl HostPort {
+    /// The port.
+    #[must_use]
+    pub fn port(&self) -> u16 {
+        self.0.rsplit(':').next().and_then(|port| port.parse().ok()).unwrap_or_default()
+    }
+
     /// The address as text.
     #[must_use]
     pub fn as_str(&self) -> &str {
@@ -139,24 +147,35 @@ impl Setting for HostPort {
     }
 }
 
-impl Setting for LogFormat {
-    const EXPECTED: &'static str = "`text` or `json`";
+/// Settings that take one of two words.
+macro_rules! choices {
+    ($($kind:ty: $one:literal => $first:ident, $other:literal => $second:ident;)+) => {$(
+        impl Setting for $kind {
+            const EXPECTED: &'static str = concat!("`", $one, "` or `", $other, "`");
 
-    fn from_text(text: &str) -> Option<Self> {
-        match text {
-            "text" => Some(Self::Text),
-            "json" => Some(Self::Json),
-            _ => None,
+            fn from_text(text: &str) -> Option<Self> {
+                match text {
+                    $one => Some(Self::$first),
+                    $other => Some(Self::$second),
+                    _ => None,
+                }
+            }
+
+            fn to_toml(&self) -> Option<toml::Value> {
+                let name = match self {
+                    Self::$first => $one,
+                    Self::$second => $other,
+                };
+                Some(toml::Value::String(name.to_owned()))
+            }
         }
-    }
+    )+};
+}
 
-    fn to_toml(&self) -> Option<toml::Value> {
-        let name = match self {
-            Self::Text => "text",
-            Self::Json => "json",
-        };
-        Some(toml::Value::String(name.to_owned()))
-    }
+choices! {
+    LogFormat: "text" => Text, "json" => Json;
+    CrossTag: "reject" => Reject, "split" => Split;
+    Pipeline: "ordered" => Ordered, "parallel" => Parallel;
 }
 
 impl Setting for bool {

@@ -10,6 +10,7 @@ pub mod service;
 mod start;
 #[cfg(test)]
 mod tests;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -191,6 +192,8 @@ impl Node {
             limiter: limiter.clone(),
             faults: config.faults,
             disk_reads: Default::default(),
+            transactions: Default::default(),
+            scripts: Default::default(),
             listings: Listings::new().map_err(StartError::Thread)?,
             closing: Arc::default(),
         };

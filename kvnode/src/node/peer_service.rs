@@ -57,6 +57,22 @@ impl PeerService for PeerCalls {
                     }),
                 }
             }
+            PeerRequest::Transact { partition, transaction } => {
+                self.later(answerer, async move |store| {
+                    answer(
+                        store.transact(partition, *transaction, deadline).await,
+                        PeerAnswer::Transacted,
+                    )
+                });
+            }
+            PeerRequest::FindScript(id) => {
+                let script = self.router.store().scripts.get(id);
+                answerer.answer(PeerAnswer::Script(script.map(|script| script.text().clone())));
+            }
+            PeerRequest::FlushScripts => {
+                self.router.store().scripts.flush();
+                answerer.answer(PeerAnswer::Done);
+            }
             PeerRequest::Cluster(command) => self.later(answerer, async move |store| {
                 answer(store.cluster(command, deadline).await, PeerAnswer::Cluster)
             }),

@@ -5,4 +5,5 @@ pub mod hot_keys;
 pub(crate) mod log_once;
 pub mod logging;
 pub mod metrics;
+pub(crate) mod rejections;
 pub mod traffic;

@@ -141,7 +141,7 @@ impl Limiter {
             return Ok(());
         }
         let of = |write: &Write| match write.action {
-            Action::Read => Use::Read,
+            Action::Read | Action::Check => Use::Read,
             _ => Use::Write,
         };
         match command {

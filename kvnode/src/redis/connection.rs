@@ -4,25 +4,30 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
+use futures_util::FutureExt;
 use kvapi::batch::BATCH_BYTES_MAX;
 use kvapi::stream::Stream;
-use kvredis::{Call, Guard, Operation, Parser, ParserLimits, ProtocolError, Reply, Request, call};
+use kvredis::transaction::Step;
+use kvredis::{Call, Parser, ParserLimits, ProtocolError, Reply, Request, call, rejection};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::errors::{STRANGER, no_room, of_refusal};
-use super::keys::Keys;
+use super::commands::Commands;
+use super::errors::{STRANGER, in_pipeline, is_repeatable, of_refusal};
+use super::pipeline::{self, Piped};
 use super::serve::RedisServer;
 use super::session::Session;
 use super::slots::Place;
+use super::transactions::Transactions;
 use crate::frontend::accept::raised;
 use crate::frontend::auth::Caller;
 use crate::frontend::quotas::{ConnectionQuotas, Quotas, Share};
 use crate::frontend::reading::{BodyError, Pieces};
 use crate::frontend::rejection::of_body;
 use crate::observability::metrics::RedisOperation;
+use crate::observability::rejections;
 use crate::tls::Entrance;
 
 /// Room that an idle connection has for the next requests.
@@ -35,15 +40,15 @@ const FLUSH_BYTES: usize = 64 << 10;
 pub(super) const UNCOUNTED_BYTES: usize = 64 << 10;
 /// Bytes of a request beside its value, which may be as long as values can be.
 const BESIDE_VALUE_BYTES: usize = 64 << 10;
-/// Writes to one key that share an entry of the log.
-const WRITES_IN_A_ROW_MAX: usize = 256;
-/// Bytes of requests after which no further write shares the entry.
-const BYTES_IN_A_ROW_MAX: usize = 1 << 20;
+/// Pipelined commands that run together.
+const RUN_COMMANDS_MAX: usize = 256;
+/// Bytes of requests after which no further command joins them.
+const RUN_BYTES_MAX: usize = 1 << 20;
 /// Time for which a client that has sent nonsense is still listened to, so that it gets to see why it is sent away.
 const FAREWELL: Duration = Duration::from_millis(200);
 
-/// What came next: a request, as far as it was understood.
-type Next = Result<Option<Result<Call, Reply>>, ProtocolError>;
+/// The next request, if it is complete.
+type Next = Result<Option<Request>, ProtocolError>;
 
 /// Why a connection ends.
 enum End {
@@ -66,7 +71,9 @@ pub struct Connection {
     stream: Stream,
     session: Session,
     parser: Parser,
-    guard: Guard,
+    /// Whether the client has ever pipelined a write. A pipeline can arrive in pieces, so any later request may be part
+    /// of one.
+    pipelines_writes: bool,
     input: BytesMut,
     /// Room for what is read next.
     room: usize,
@@ -102,7 +109,7 @@ impl Connection {
             stream,
             session,
             parser,
-            guard: Guard::default(),
+            pipelines_writes: false,
             input,
             room,
             output,
@@ -132,7 +139,7 @@ impl Connection {
     async fn serve(&mut self, closing: &mut watch::Receiver<bool>) -> End {
         loop {
             let served = match self.next() {
-                Ok(Some(call)) => self.answer(call).await,
+                Ok(Some(request)) => self.answer(request).await,
                 Ok(None) => self.wait(closing).await,
                 Err(error) => return End::Nonsense(error),
             };
@@ -148,20 +155,17 @@ impl Connection {
 
     /// Takes the next request off the input, if it is there.
     fn next(&mut self) -> Next {
-        if let Some(ahead) = self.ahead.take() {
-            return ahead;
+        let next = self.ahead.take().unwrap_or_else(|| self.parser.next(&mut self.input));
+        // Any web page can make a browser send commands as the body of an HTTP request.
+        let is_http = |name: &Bytes| {
+            ["post", "host:"].iter().any(|it| name.eq_ignore_ascii_case(it.as_bytes()))
+        };
+        match next? {
+            Some(Request::Command(words)) if words.first().is_some_and(is_http) => {
+                Err(ProtocolError::Http)
+            }
+            next => Ok(next),
         }
-        let now_ms = || self.face.frontend.service().clock_ms();
-        let Some(request) = self.parser.next(&mut self.input)? else { return Ok(None) };
-        Ok(Some(match request {
-            Request::Command(words) => {
-                self.guard.parse(&words, !self.input.is_empty(), now_ms())?
-            }
-            Request::TooLarge => {
-                Err(of_refusal(of_body(BodyError::TooLarge { bytes_max: BATCH_BYTES_MAX })))
-            }
-            Request::Dropped => Err(of_refusal(of_body(BodyError::Overloaded))),
-        }))
     }
 
     /// Sends what is to be sent, and waits until more has been received.
@@ -239,98 +243,116 @@ impl Connection {
         self.face.frontend.quotas_of_client(&self.quotas, self.caller().token_id())
     }
 
-    /// Executes a request, and those after it that can share its entry of the log.
-    async fn answer(&mut self, call: Result<Call, Reply>) -> Result<(), End> {
-        let caller = self.caller();
-        let is_stranger = matches!(caller, Caller::Nobody);
-        let face = Arc::clone(&self.face);
-        let keys = Keys::new(&face.frontend, &caller);
-        let (operation, started) = (operation_of(&call), Instant::now());
-        let note = |count| face.frontend.metrics().redis.note(operation, count, started.elapsed());
-        let reply = match call {
-            Ok(call) if is_stranger && !call.is_for_strangers() => {
-                Err(Reply::Error(STRANGER.to_owned()))
-            }
-            Err(error) => Err(error),
-            Ok(Call::Answered(reply)) => Ok(reply),
-            Ok(Call::Key(operation)) if operation.is_one_write() => {
-                let run = self.in_a_row(operation);
-                let replies = keys.in_a_row(run).await;
-                note(replies.len());
-                for reply in replies {
-                    self.push(&reply);
-                }
-                return self.flush_if_full().await;
-            }
-            // Once it has written, its reply must be sent whether there is room or not.
-            Ok(Call::Key(it)) if it.writes() && it.reads() && !self.has_room_for_value() => {
-                Err(no_room())
-            }
-            // Boxed: what is asked most would carry the room of all others around.
-            Ok(Call::Key(operation)) => Box::pin(keys.one(operation)).await,
-            Ok(Call::Keys(operations, combine)) => {
-                Box::pin(keys.several(operations, combine, &self.quotas())).await
-            }
-            Ok(Call::Together(together)) => Box::pin(keys.together(together)).await,
-            Ok(Call::Scan(scan)) => Box::pin(keys.scan(scan, &face.cursors)).await,
-            Ok(Call::Size) => Box::pin(keys.size()).await,
-            #[cfg(feature = "faults")]
-            Ok(Call::Clear) => Box::pin(keys.clear()).await,
-            Ok(Call::Session(call::Session::Info(sections))) => Ok(face.facts().info(&sections)),
-            Ok(Call::Session(call::Session::Settings(names))) => Ok(face.facts().settings(&names)),
-            Ok(Call::Session(call::Session::Quit)) => {
-                self.push(&Reply::OK);
-                self.flush().await?;
-                return Err(End::Now);
-            }
-            Ok(Call::Session(call)) => {
-                let reply = Box::pin(self.session.answer(&face.frontend, call)).await;
-                self.parser.treat_as_stranger(matches!(self.caller(), Caller::Nobody));
-                reply
-            }
+    /// Executes a request, and those after it that can run together with it.
+    async fn answer(&mut self, request: Request) -> Result<(), End> {
+        let error = match request {
+            Request::Command(words) => return self.execute(words).await,
+            Request::TooLarge => BodyError::TooLarge { bytes_max: BATCH_BYTES_MAX },
+            Request::Dropped => BodyError::Overloaded,
         };
-        note(1);
-        self.push_counted(reply.unwrap_or_else(|error| error), operation);
+        self.push(of_refusal(of_body(error)), None);
+        self.session.multi.fail();
         self.flush_if_full().await
     }
 
-    /// The writes to the key of this one that come next.
-    fn in_a_row(&mut self, first: Operation) -> Vec<Operation> {
-        let (mut run, before) = (vec![first], self.input.len());
-        while run.len() < WRITES_IN_A_ROW_MAX && before - self.input.len() < BYTES_IN_A_ROW_MAX {
-            match self.next() {
-                Ok(None) => break,
-                Ok(Some(Ok(Call::Key(next)))) if next.is_one_write() && next.key == run[0].key => {
-                    run.push(next);
-                }
-                other => {
-                    self.ahead = Some(other);
-                    break;
-                }
+    async fn execute(&mut self, words: Vec<Bytes>) -> Result<(), End> {
+        let (face, caller, quotas) = (Arc::clone(&self.face), self.caller(), self.quotas());
+        let (server, database, started) = (&*face, self.session.database, Instant::now());
+        let call = match server.parse(&words, database) {
+            Ok(call) if matches!(caller, Caller::Nobody) && !call.is_for_strangers() => {
+                self.session.multi.fail();
+                self.push(Reply::Error(STRANGER.to_owned()), None);
+                return self.flush_if_full().await;
             }
+            call => call,
+        };
+        let name = words.first().cloned().unwrap_or_default();
+        let note = |operation, count| {
+            face.frontend.metrics().redis.note(operation, count, started.elapsed())
+        };
+        let (is_quit, mut operation) =
+            (call == Ok(Call::Session(call::Session::Quit)), operation_of(&call));
+        let is_session = matches!(call, Ok(Call::Session(_) | Call::Control(_)));
+        let mut commands =
+            Commands { server, caller: &caller, quotas: &quotas, session: &mut self.session };
+        let reply = match (commands.queue(&words), call) {
+            (Some(reply), _) => {
+                operation = RedisOperation::Other;
+                reply
+            }
+            (None, Err(error)) => error,
+            (None, Ok(Call::Key(first)))
+                if !self.input.is_empty() && server.options.pipeline.joins(&first, &first) =>
+            {
+                let (client, run) = (
+                    Transactions { server, caller: &caller },
+                    self.run_from((first, Step { database, words })),
+                );
+                let writes = run.iter().filter(|(operation, _)| operation.writes()).count();
+                let (reads, replies) =
+                    (run.len() - writes, Box::pin(pipeline::run(client, run, &quotas)).await);
+                note(RedisOperation::Write, writes);
+                note(RedisOperation::Read, reads);
+                self.pipelines_writes |= writes > 0;
+                replies.into_iter().for_each(|(reply, memory)| self.push(reply, memory));
+                return self.flush_if_full().await;
+            }
+            (None, Ok(call)) => commands.execute(call, words).await.unwrap_or_else(|error| error),
+        };
+        note(operation, 1);
+        if let Some(reason) =
+            rejection::reason(&reply).filter(|_| !matches!(caller, Caller::Nobody))
+        {
+            rejections::note(rejection::name(&[name]), reason);
+        }
+        if is_session {
+            self.parser.treat_as_stranger(matches!(self.caller(), Caller::Nobody));
+        }
+        let is_write = matches!(operation, RedisOperation::Write);
+        if is_write && !self.pipelines_writes {
+            self.pipelines_writes = !self.output.is_empty() || self.has_input();
+        }
+        let (reply, memory) = pipeline::counted(reply, is_write, &quotas);
+        self.push(reply, memory);
+        if is_quit {
+            self.flush().await?;
+            return Err(End::Now);
+        }
+        self.flush_if_full().await
+    }
+
+    /// A command, and those after it that can run together with it.
+    fn run_from(&mut self, first: Piped) -> Vec<Piped> {
+        let (mut run, before, database) = (vec![first], self.input.len(), self.session.database);
+        while run.len() < RUN_COMMANDS_MAX && before - self.input.len() < RUN_BYTES_MAX {
+            let next = self.next();
+            if let Ok(Some(Request::Command(words))) = &next
+                && let Ok(Call::Key(operation)) = self.face.parse(words, database)
+                && self.face.options.pipeline.joins(&run[0].0, &operation)
+            {
+                run.push((operation, Step { database, words: words.clone() }));
+                continue;
+            }
+            self.ahead = Some(next).filter(|next| !matches!(next, Ok(None)));
+            break;
         }
         run
     }
 
-    fn has_room_for_value(&self) -> bool {
-        self.quotas().answers.take(self.face.frontend.limits().value_bytes_max).is_some()
+    /// Whether the client has sent more without waiting for a reply.
+    fn has_input(&mut self) -> bool {
+        self.ahead.is_some()
+            || !self.input.is_empty()
+            || self.parser.is_within_request()
+            || matches!(self.stream.read_buf(&mut self.input).now_or_never(), Some(Ok(1..)))
     }
 
-    /// Adds a reply that may be long. Without memory for it, a command that has changed nothing is refused.
-    fn push_counted(&mut self, mut reply: Reply, operation: RedisOperation) {
-        let bytes = reply.value_bytes();
-        if bytes > UNCOUNTED_BYTES {
-            match self.quotas().answers.take(bytes) {
-                Some(share) => self.owed.push(share),
-                None if matches!(operation, RedisOperation::Write) => {}
-                None => reply = no_room(),
-            }
+    fn push(&mut self, mut reply: Reply, memory: Option<Share>) {
+        if is_repeatable(&reply) && (self.pipelines_writes || self.has_input()) {
+            reply = in_pipeline(reply);
         }
-        self.push(&reply);
-    }
-
-    fn push(&mut self, reply: &Reply) {
-        self.face.count(reply);
+        self.face.count(&reply);
+        self.owed.extend(memory);
         reply.write(self.session.protocol, &mut self.output);
     }
 
@@ -359,15 +381,11 @@ impl Connection {
 }
 
 fn operation_of(call: &Result<Call, Reply>) -> RedisOperation {
-    let of = |writes| if writes { RedisOperation::Write } else { RedisOperation::Read };
     match call {
-        Ok(Call::Key(operation)) => of(operation.writes()),
-        Ok(Call::Keys(operations, _)) => of(operations.iter().any(Operation::writes)),
-        Ok(Call::Together(_)) => RedisOperation::Write,
-        Ok(Call::Scan(_) | Call::Size) => RedisOperation::Scan,
-        #[cfg(feature = "faults")]
-        Ok(Call::Clear) => RedisOperation::Write,
-        Ok(Call::Answered(_) | Call::Session(_)) | Err(_) => RedisOperation::Other,
+        Ok(call) if call.writes() => RedisOperation::Write,
+        Ok(Call::Key(_) | Call::Keys(..) | Call::Eval(_)) => RedisOperation::Read,
+        Ok(Call::Scan(_) | Call::Size | Call::Names(_)) => RedisOperation::Scan,
+        Ok(_) | Err(_) => RedisOperation::Other,
     }
 }
 

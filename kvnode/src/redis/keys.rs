@@ -1,37 +1,37 @@
 //! Commands on keys: what `kvredis` wants read and written is asked of the service.
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use kvapi::batch::{ATOMIC_BYTES_MAX, BATCH_BYTES_MAX};
-use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX, ScanOrder};
 use kvcore::Level;
-use kvcore::partition::{Command, Limits, Write, WriteOutcome};
+use kvcore::partition::{Command, Limits, Record, Write, WriteOutcome};
 use kvredis::call::Together;
+use kvredis::multi::{CrossTag, tag_of};
 use kvredis::operation::command_of;
-use kvredis::{Combine, Context, Effect, Event, Operation, Reply, Scan, glob};
+use kvredis::{Combine, Context, Effect, Event, Operation, Reply};
 
 use super::connection::UNCOUNTED_BYTES;
-use super::cursors::Cursors;
-use super::errors::{is_repeatable, no_room, of_error, of_refusal};
+use super::errors::{all_parts, is_repeatable, no_room, nonsense, of_error, of_refusal};
 use crate::frontend::auth::{Caller, Need};
 use crate::frontend::quotas::Quotas;
 use crate::frontend::state::Frontend;
-use crate::router::{Consistency, KeyPage, RequestOptions};
+use crate::replica::sizes::check_key;
+use crate::router::{Consistency, RequestOptions};
 use crate::rpc::error::RequestError;
-use crate::rpc::listing::KeyRange;
 
 /// Keys of one command that are read or written at a time.
 const KEYS_AT_ONCE_MAX: usize = 16;
-/// Keys that are compared with a pattern before others get their turn.
-const KEYS_IN_A_ROW_MAX: usize = 64;
+/// Parts of a split command that are written at a time.
+pub const PARTS_AT_ONCE_MAX: usize = 128;
 
 /// The keys, for one command of somebody.
 pub struct Keys<'a> {
-    frontend: &'a Frontend,
-    caller: &'a Caller,
-    options: RequestOptions,
+    pub frontend: &'a Frontend,
+    pub caller: &'a Caller,
+    pub options: RequestOptions,
 }
 
 impl<'a> Keys<'a> {
@@ -47,7 +47,7 @@ impl<'a> Keys<'a> {
     }
 
     /// Refuses what the caller may not do, and what older nodes would not understand.
-    fn require<'b>(&self, needs: impl IntoIterator<Item = Need<'b>>) -> Result<(), Reply> {
+    pub fn require<'b>(&self, needs: impl IntoIterator<Item = Need<'b>>) -> Result<(), Reply> {
         let level = self.frontend.require_level(Level::FOURTH, "the Redis protocol");
         let mut needs = needs.into_iter();
         level
@@ -67,15 +67,23 @@ impl<'a> Keys<'a> {
         self.perform(operation).await
     }
 
-    async fn perform(&self, mut operation: Operation) -> Result<Reply, Reply> {
-        let mut effect = operation.next(Event::Begun, &self.context());
+    /// As [`Keys::one`], without checking the caller's access.
+    pub async fn perform(&self, operation: Operation) -> Result<Reply, Reply> {
+        self.resume(&operation, Event::Begun).await
+    }
+
+    async fn resume(&self, operation: &Operation, event: Event) -> Result<Reply, Reply> {
+        let mut effect = operation.next(event, &self.context());
         loop {
             let event = match effect {
                 Effect::Answer(reply) => return Ok(reply),
-                Effect::Read => {
-                    let (key, how) = (operation.key.clone(), Consistency::Linearizable);
-                    let served = self.frontend.service().read(key, how, self.options).await;
-                    Event::Read(served.map_err(|error| of_error(self.frontend, error))?.value)
+                Effect::Read => Event::Read(self.read(operation.key.clone()).await?),
+                Effect::Replace(write, reply) => {
+                    match Event::of(self.write(Command::Write(write)).await?) {
+                        Some(Event::Written(_)) => return Ok(reply),
+                        Some(_) => Event::Begun,
+                        None => return Err(nonsense()),
+                    }
                 }
                 Effect::Write(writes) => {
                     let outcome = self.write(command_of(writes)).await?;
@@ -88,6 +96,12 @@ impl<'a> Keys<'a> {
                 return Err(of_error(self.frontend, RequestError::Overloaded));
             }
         }
+    }
+
+    /// A linearizable read.
+    pub async fn read(&self, key: Bytes) -> Result<Option<Record>, Reply> {
+        let served = self.frontend.service().read(key, Consistency::Linearizable, self.options);
+        Ok(served.await.map_err(|error| of_error(self.frontend, error))?.value)
     }
 
     async fn write(&self, command: Command) -> Result<WriteOutcome, Reply> {
@@ -106,10 +120,10 @@ impl<'a> Keys<'a> {
         }
         let context = self.context();
         let mut writes = Vec::with_capacity(operations.len());
-        for operation in &mut operations.clone() {
+        for operation in &operations {
             match operation.next(Event::Begun, &context) {
                 Effect::Write(write) => writes.extend(write),
-                Effect::Read | Effect::Answer(_) => return failed(nonsense()),
+                Effect::Read | Effect::Answer(_) | Effect::Replace(..) => return failed(nonsense()),
             }
         }
         let outcomes = match self.write(Command::Series(writes)).await {
@@ -117,13 +131,14 @@ impl<'a> Keys<'a> {
             Ok(_) => return failed(nonsense()),
             Err(error) => return failed(error),
         };
-        let answer = |(operation, outcome): (&mut Operation, WriteOutcome)| match Event::of(outcome)
-            .map(|event| operation.next(event, &context))
-        {
-            Some(Effect::Answer(reply)) => reply,
-            _ => nonsense(),
-        };
-        operations.iter_mut().zip(outcomes).map(answer).collect()
+        let mut replies = Vec::with_capacity(operations.len());
+        for (operation, outcome) in operations.iter().zip(outcomes) {
+            replies.push(match Event::of(outcome) {
+                Some(event) => self.resume(operation, event).await.unwrap_or_else(|error| error),
+                None => nonsense(),
+            });
+        }
+        replies
     }
 
     /// Does something to several keys, which may be anywhere.
@@ -156,8 +171,7 @@ impl<'a> Keys<'a> {
                 Err(_) => {}
             }
             if bytes > BATCH_BYTES_MAX {
-                let text = format!("the total size of the values exceeds {BATCH_BYTES_MAX} bytes");
-                return Err(Reply::error(text));
+                return Err(Reply::too_large());
             }
         }
         match (error, combine) {
@@ -170,9 +184,28 @@ impl<'a> Keys<'a> {
         }
     }
 
-    /// Stores several values together.
-    pub async fn together(&self, together: Together) -> Result<Reply, Reply> {
+    /// Stores several values: atomically for each tag.
+    pub async fn together(&self, together: Together, cross_tag: CrossTag) -> Result<Reply, Reply> {
         self.require(together.pairs.iter().map(|(key, _)| Need::Write(key)))?;
+        let Together { pairs, only_new } = together;
+        let mut parts = BTreeMap::<Bytes, Vec<_>>::new();
+        for (key, value) in pairs {
+            check_key(&key).map_err(|error| of_error(self.frontend, error))?;
+            parts.entry(tag_of(&key)).or_default().push((key, value));
+        }
+        match parts.len() {
+            1 => {}
+            _ if only_new => return Err(CrossTag::never()),
+            _ => cross_tag.require_split()?,
+        }
+        let write = |pairs| async move {
+            Self::new(self.frontend, self.caller).batch(Together { pairs, only_new }).await
+        };
+        let results = stream::iter(parts.into_values().map(write)).buffered(PARTS_AT_ONCE_MAX);
+        all_parts(results.collect().await)?.pop().ok_or_else(nonsense)
+    }
+
+    async fn batch(&self, together: Together) -> Result<Reply, Reply> {
         let only_new = together.only_new;
         let writes = together.writes();
         if writes.len() > Limits::BATCH_MAX {
@@ -188,90 +221,6 @@ impl<'a> Keys<'a> {
         let outcome = self.write(Command::Batch(writes)).await?;
         Ok(Together::answer(only_new, outcome))
     }
-
-    /// A page of keys.
-    pub async fn scan(&self, scan: Scan, cursors: &Cursors) -> Result<Reply, Reply> {
-        let pattern = scan.pattern.unwrap_or_else(|| Bytes::from_static(b"*"));
-        let prefix = Bytes::copy_from_slice(glob::prefix(&pattern));
-        self.require([Need::Read(&prefix)])?;
-        let after = match scan.cursor {
-            0 => None,
-            cursor => Some(cursors.find(cursor).ok_or_else(|| {
-                let text = "invalid cursor: it has expired or belongs to another node; restart \
-                    the scan with cursor 0";
-                Reply::error(text)
-            })?),
-        };
-        let page = self.page(prefix, after, scan.count.min(PAGE_KEYS_MAX)).await?;
-        let next = match page.records.last() {
-            Some((last, _)) if page.more => cursors.add(last.clone(), scan.cursor),
-            Some(_) | None => 0,
-        };
-        let mut keys = Vec::new();
-        for (place, (key, _)) in page.records.into_iter().enumerate() {
-            if glob::matches(&pattern, &key) {
-                keys.push(Reply::Bulk(key));
-            }
-            if place % KEYS_IN_A_ROW_MAX == KEYS_IN_A_ROW_MAX - 1 {
-                tokio::task::yield_now().await;
-            }
-        }
-        Ok(Reply::Array(vec![Reply::text(next.to_string()), Reply::Array(keys)]))
-    }
-
-    /// Counts all keys.
-    pub async fn size(&self) -> Result<Reply, Reply> {
-        self.require([Need::Read(b"")])?;
-        let (mut count, mut after) = (0, None);
-        loop {
-            let page = self.page(Bytes::new(), after, PAGE_KEYS_MAX).await?;
-            count += page.records.len();
-            after = page.records.last().map(|(key, _)| key.clone());
-            if !page.more || after.is_none() {
-                return Ok(Reply::count(count));
-            }
-        }
-    }
-
-    async fn page(
-        &self,
-        prefix: Bytes,
-        after: Option<Bytes>,
-        keys_max: u32,
-    ) -> Result<KeyPage, Reply> {
-        let range =
-            KeyRange { prefix, after, keys_max, bytes_max: PAGE_BYTES_MAX, keys_only: true };
-        let (order, deadline) = (ScanOrder::Partition, self.options.deadline);
-        let listed = self.frontend.service().list(range, order, Default::default(), deadline).await;
-        listed.map_err(|error| of_error(self.frontend, error))
-    }
-
-    /// Removes all keys, for tests.
-    #[cfg(feature = "faults")]
-    pub async fn clear(&self) -> Result<Reply, Reply> {
-        use kvredis::operation::Deed;
-
-        self.require([Need::Write(b"")])?;
-        loop {
-            // Each page has the time of a command.
-            let next = Self::new(self.frontend, self.caller);
-            let page = next.page(Bytes::new(), None, PAGE_KEYS_MAX).await?;
-            if page.records.is_empty() {
-                return Ok(Reply::OK);
-            }
-            let keys = page.records.into_iter();
-            let delete = |(key, _)| next.perform(Operation { key, deed: Deed::Delete });
-            let mut deleted = stream::iter(keys.map(delete)).buffer_unordered(100);
-            while let Some(reply) = deleted.next().await {
-                reply?;
-            }
-        }
-    }
-}
-
-fn nonsense() -> Reply {
-    tracing::error!("internal error: a Redis command returned an unexpected result");
-    Reply::error("outcome unknown: the command returned an unexpected result")
 }
 
 #[cfg(test)]
@@ -300,8 +249,9 @@ mod tests {
         let frontend = Frontend::new(fake, ClientLimits::default(), metrics, stopping);
         for (second, is_allowed) in [("{t}a2", true), ("{t}b", false)] {
             let pairs = vec![("{t}a1".into(), "v".into()), (second.into(), "v".into())];
-            let reply =
-                Keys::new(&frontend, &caller).together(Together { pairs, only_new: false }).await;
+            let (keys, together) =
+                (Keys::new(&frontend, &caller), Together { pairs, only_new: false });
+            let reply = keys.together(together, CrossTag::Reject).await;
             assert_eq!(reply.is_ok(), is_allowed, "{second}: {reply:?}");
         }
     }

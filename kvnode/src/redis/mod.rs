@@ -4,16 +4,23 @@
 //! calls the [service](crate::service). Tokens and quotas are checked in [`crate::frontend`].
 //!
 //! Invariants:
-//! - the commands of a connection run in order, as in Redis: no client sees a later command's effect first;
+//! - the commands of a connection run in order, as in Redis, unless [`Pipeline::Parallel`] is set;
+//! - no error makes a client repeat a pipeline of which a part has taken effect;
 //! - a write is retried only if it has certainly not taken effect;
 //! - an unknown outcome returns an error and keeps the connection open, because clients resend after a disconnect.
 
+mod commands;
 mod connection;
 mod cursors;
 mod errors;
 mod keys;
+mod keyspace;
+mod multi;
+mod pipeline;
 mod serve;
 mod session;
 mod slots;
+mod transactions;
 
-pub use serve::serve;
+pub use pipeline::Pipeline;
+pub use serve::{RedisOptions, RedisServer, serve};

@@ -1,13 +1,15 @@
 //! Listening for clients of Redis, and the orderly end.
 
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kvapi::stream::Stream;
-use kvredis::Reply;
 use kvredis::info::Facts;
+use kvredis::multi::CrossTag;
+use kvredis::{Database, Reply};
 use metrics::{Counter, Gauge, counter, gauge};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
@@ -17,12 +19,15 @@ use tokio::time::timeout;
 
 use super::connection::{Connection, turn_away};
 use super::cursors::Cursors;
+use super::pipeline::Pipeline;
 use super::session::Session;
 use super::slots::{Place, Slots};
 use crate::frontend::accept::{enter, farewell, pause_after};
 use crate::frontend::quotas::Quota;
 use crate::frontend::state::Frontend;
 use crate::observability::log_once::LogOnce;
+use crate::observability::metrics::resident_bytes;
+use crate::service::TransactionService;
 use crate::tls::Entrance;
 
 /// One part in so many of all places is kept free, if need be by ending idle connections.
@@ -30,16 +35,32 @@ const RESERVE: usize = 16;
 /// Clients keep idle connections open for as long as they like. After this time they are asked whether they still live.
 const SILENCE_MAX: Duration = Duration::from_secs(300);
 
+/// The settings of the Redis frontend.
+#[derive(Clone, Debug, Default)]
+pub struct RedisOptions {
+    /// What happens to bulk writes whose keys have different tags.
+    pub cross_tag: CrossTag,
+    /// How pipelined commands run.
+    pub pipeline: Pipeline,
+    /// Whether database 0 can be flushed.
+    pub allows_flush: bool,
+    /// The host and port for Redis Cluster clients; none for the address that a client has connected to.
+    pub advertised: Option<(String, u16)>,
+}
+
 /// What the connections of Redis clients share.
 #[derive(Debug)]
 pub struct RedisServer {
     /// What they share with those of HTTP clients.
     pub frontend: Arc<Frontend>,
+    pub(super) transactions: Arc<dyn TransactionService>,
+    pub(super) options: RedisOptions,
     /// Where listings go on.
-    pub cursors: Cursors,
+    pub(super) cursors: Cursors,
     places: Slots,
     connections: Arc<Quota>,
-    port: u16,
+    commands: AtomicU64,
+    errors: AtomicU64,
     started: Instant,
     last_id: AtomicI64,
     answered: [Counter; 3],
@@ -47,7 +68,12 @@ pub struct RedisServer {
 }
 
 impl RedisServer {
-    fn new(frontend: Arc<Frontend>, port: u16) -> Self {
+    /// A server without connections.
+    pub fn new(
+        frontend: Arc<Frontend>,
+        transactions: Arc<dyn TransactionService>,
+        options: RedisOptions,
+    ) -> Self {
         let answered =
             |result: &'static str| counter!("ringkv_redis_commands_total", "result" => result);
         Self {
@@ -55,7 +81,10 @@ impl RedisServer {
             frontend,
             cursors: Cursors::default(),
             places: Slots::default(),
-            port,
+            transactions,
+            options,
+            commands: AtomicU64::new(0),
+            errors: AtomicU64::new(0),
             started: Instant::now(),
             last_id: AtomicI64::new(0),
             answered: ["ok", "error", "failed"].map(answered),
@@ -66,6 +95,10 @@ impl RedisServer {
     /// Counts a command that was answered.
     pub fn count(&self, reply: &Reply) {
         let [ok, error, failed] = &self.answered;
+        self.commands.fetch_add(1, Ordering::Relaxed);
+        if reply.is_error() {
+            self.errors.fetch_add(1, Ordering::Relaxed);
+        }
         match reply.is_error() {
             false => ok.increment(1),
             true if super::errors::is_failure(reply) => failed.increment(1),
@@ -73,12 +106,27 @@ impl RedisServer {
         }
     }
 
-    /// What clients can ask of the node.
-    pub fn facts(&self) -> Facts {
+    /// Whether the databases 1 to 15 are enabled.
+    pub fn has_databases(&self) -> bool {
+        self.frontend.service().view().is_some_and(|view| view.state.settings.redis_databases)
+    }
+
+    /// What a client that has connected to the address `local` can ask of the node.
+    pub fn facts(&self, local: Option<SocketAddr>) -> Facts {
+        let local =
+            || local.map(|address| (address.ip().to_canonical().to_string(), address.port()));
+        let (host, port) = self.options.advertised.clone().or_else(local).unwrap_or_default();
         Facts {
             node: self.frontend.service().node_name().to_string(),
             version: env!("CARGO_PKG_VERSION"),
-            port: self.port,
+            host,
+            port,
+            connections_max: self.frontend.limits().connections_max,
+            connections_total: self.last_id.load(Ordering::Relaxed).unsigned_abs(),
+            commands_total: self.commands.load(Ordering::Relaxed),
+            errors_total: self.errors.load(Ordering::Relaxed),
+            memory_bytes: resident_bytes().unwrap_or_default(),
+            databases: Database::count(self.has_databases()),
             uptime_seconds: self.started.elapsed().as_secs(),
             connections: self.connections.used(),
             value_bytes_max: self.frontend.limits().value_bytes_max,
@@ -89,9 +137,8 @@ impl RedisServer {
 /// Serves connections until `stop` holds true, then lets commands under way end, within a bound.
 ///
 /// Returns when no connection is left.
-pub async fn serve(listener: TcpListener, frontend: Arc<Frontend>, stop: watch::Receiver<bool>) {
-    let port = listener.local_addr().map_or(0, |address| address.port());
-    let face = Arc::new(RedisServer::new(frontend, port));
+pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Receiver<bool>) {
+    let face = Arc::new(server);
     let most = face.frontend.limits().connections_max;
     let accepts = LogOnce::default();
     let mut tasks = JoinSet::new();
@@ -140,7 +187,7 @@ async fn connection(
     // These fail only for a connection that is gone already.
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(SILENCE_MAX));
-    let address = stream.peer_addr().ok();
+    let (address, local) = (stream.peer_addr().ok(), stream.local_addr().ok());
     let Some((stream, entrance)) = enter(stream, &face.frontend).await else { return };
     if entrance == Entrance::Unencrypted {
         return turn_away(stream, entrance).await;
@@ -148,6 +195,8 @@ async fn connection(
     let id = face.last_id.fetch_add(1, Ordering::Relaxed) + 1;
     let open = face.open.clone();
     open.increment(1);
-    Connection::new(face, place, stream, Session::new(id, address, entrance)).run(closing).await;
+    Connection::new(face, place, stream, Session::new(id, address, local, entrance))
+        .run(closing)
+        .await;
     open.decrement(1);
 }

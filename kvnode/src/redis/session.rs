@@ -5,9 +5,11 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use kvapi::token::Token;
 use kvcore::cluster::AccessTokenId;
-use kvredis::{Protocol, REDIS_VERSION, Reply, call};
+use kvredis::{Database, Protocol, REDIS_VERSION, Reply, call};
 
 use super::errors::STRANGER;
+use super::multi::Multi;
+use super::serve::RedisServer;
 use crate::frontend::auth::Caller;
 use crate::frontend::state::Frontend;
 use crate::tls::{Credentials, Entrance};
@@ -26,18 +28,29 @@ const DEFAULT_USER: &str = "default";
 pub struct Session {
     id: i64,
     address: Option<SocketAddr>,
+    /// The address that the client has connected to.
+    local: Option<SocketAddr>,
     entrance: Entrance,
     token: Option<Token>,
     name: Bytes,
     /// The protocol of the replies.
     pub protocol: Protocol,
+    /// The selected database.
+    pub database: Database,
+    /// The open transaction and the watched keys.
+    pub multi: Multi,
 }
 
 impl Session {
     /// Of a client that has just come.
-    pub fn new(id: i64, address: Option<SocketAddr>, entrance: Entrance) -> Self {
-        let (token, name, protocol) = Default::default();
-        Self { id, address, entrance, token, name, protocol }
+    pub fn new(
+        id: i64,
+        address: Option<SocketAddr>,
+        local: Option<SocketAddr>,
+        entrance: Entrance,
+    ) -> Self {
+        let (token, name, protocol, database, multi) = Default::default();
+        Self { id, address, local, entrance, token, name, protocol, database, multi }
     }
 
     /// Who the client is by now: its token may have been changed, revoked, or have expired.
@@ -52,12 +65,13 @@ impl Session {
         }
     }
 
-    /// Answers what is asked of the connection alone.
+    /// Answers what is asked of the connection or the node.
     pub async fn answer(
         &mut self,
-        frontend: &Frontend,
+        server: &RedisServer,
         call: call::Session,
     ) -> Result<Reply, Reply> {
+        let frontend = &*server.frontend;
         match call {
             call::Session::Hello { protocol, credentials, name } => {
                 if let Some((user, password)) = credentials {
@@ -88,13 +102,18 @@ impl Session {
             }
             call::Session::Describe => Ok(self.describe()),
             call::Session::Reset => {
-                *self = Self::new(self.id, self.address, self.entrance);
+                *self = Self::new(self.id, self.address, self.local, self.entrance);
                 Ok(Reply::status("RESET"))
             }
-            // What is asked of the node, or ends the connection, is answered by whoever knows of them.
-            call::Session::Info(_) | call::Session::Settings(_) | call::Session::Quit => {
+            call::Session::Select(database) => {
+                self.database = require_enabled(server, database)?;
                 Ok(Reply::OK)
             }
+            call::Session::Info(sections) => Ok(server.facts(self.local).info(&sections)),
+            call::Session::Settings(names) => Ok(server.facts(self.local).settings(&names)),
+            call::Session::Cluster(query) => Ok(server.facts(self.local).cluster(query)),
+            // The connection closes after the reply.
+            call::Session::Quit => Ok(Reply::OK),
         }
     }
 
@@ -115,7 +134,8 @@ impl Session {
         let address = self.address.map(|address| address.to_string()).unwrap_or_default();
         let (id, protocol) = (self.id, self.protocol.number());
         let name = String::from_utf8_lossy(&self.name);
-        Reply::Text(format!("id={id} addr={address} name={name} db=0 resp={protocol}\n"))
+        let database = self.database.number();
+        Reply::Text(format!("id={id} addr={address} name={name} db={database} resp={protocol}\n"))
     }
 
     /// Lets the client in by a token of the cluster.
@@ -146,6 +166,16 @@ impl Session {
         self.token = Some(token);
         Ok(())
     }
+}
+
+/// Checks that a database can be selected.
+pub fn require_enabled(server: &RedisServer, database: Database) -> Result<Database, Reply> {
+    if database == Database::ZERO || server.has_databases() {
+        return Ok(database);
+    }
+    Err(Reply::error(
+        "DB index is out of range: enable the databases 1 to 15 with `kvctl settings --enable-redis-databases`",
+    ))
 }
 
 /// The token that a name and a password are: its id and its secret. The password may be the whole token.

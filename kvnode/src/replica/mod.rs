@@ -6,6 +6,8 @@ mod events;
 mod follower_reads;
 mod overload;
 pub(crate) mod scan;
+pub(crate) mod scripts;
 pub(crate) mod sizes;
 mod staleness;
 pub(crate) mod store;
+pub(crate) mod transactions;

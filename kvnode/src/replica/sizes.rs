@@ -83,7 +83,11 @@ fn check_write(write: &Write, value_bytes_max: usize) -> Result<(), RequestError
         | Action::Append { value, content_type, value_bytes_max: _ } => {
             check_value(value, content_type.as_deref(), value_bytes_max)
         }
-        Action::Delete | Action::Increment { .. } | Action::Touch { .. } | Action::Read => Ok(()),
+        Action::Delete
+        | Action::Increment { .. }
+        | Action::Touch { .. }
+        | Action::Read
+        | Action::Check => Ok(()),
     }
 }
 

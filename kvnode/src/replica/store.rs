@@ -22,8 +22,10 @@ use tokio::time::timeout_at;
 
 use super::counters::ServedCounters;
 use super::scan::Listings;
+use super::scripts::Scripts;
 use super::sizes::check_key;
 use super::staleness::AsOf;
+use super::transactions::TransactionQueues;
 use crate::core_handle::groups::{GroupTable, LocalReplica};
 use crate::core_handle::{Answered, CoreHandle, ReplyTo, Reservation, refusal_of};
 use crate::observability::hot_keys::HotKeys;
@@ -61,6 +63,8 @@ pub(crate) struct LocalStore {
     pub faults: Faults,
     pub listings: Listings,
     pub disk_reads: DiskReads,
+    pub transactions: TransactionQueues,
+    pub scripts: Scripts,
     /// The node is about to stop and executes nothing any more.
     pub closing: Arc<AtomicBool>,
 }
@@ -133,7 +137,7 @@ impl LocalStore {
     ) -> Result<Written, PeerRefusal> {
         command.limit_values(self.value_bytes_max);
         let (reply, answer) = ReplyTo::task(Some(self.admit(partition, &command, deadline).await?));
-        self.core.write(partition, command, reply);
+        self.submit(partition, command, reply);
         match self.outcome(answer, deadline).await? {
             (Reply::Written(outcome), spent) => Written::of(outcome, spent),
             (reply, _) => Err(refusal_of(reply, self.view.epoch())),
@@ -169,7 +173,7 @@ impl LocalStore {
     ) {
         match admitted {
             Ok(reservation) => {
-                self.core.write(partition, command, ReplyTo::peer(answerer, reservation));
+                self.submit(partition, command, ReplyTo::peer(answerer, reservation));
             }
             Err(refusal) => answerer.refuse(refusal),
         }

@@ -18,6 +18,7 @@ mod request;
 mod route;
 mod scan;
 mod silent;
+mod transactions;
 
 #[cfg(test)]
 mod tests;

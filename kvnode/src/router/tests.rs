@@ -170,6 +170,8 @@ async fn setup(scripts: [Script; 3]) -> Setup {
         counters: Default::default(),
         hot_keys: HotKeys::default(),
         disk_reads: Default::default(),
+        transactions: Default::default(),
+        scripts: Default::default(),
         listings: Listings::new().unwrap(),
         limiter: Limiter::default(),
         faults: Faults::NONE,

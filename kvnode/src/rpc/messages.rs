@@ -13,6 +13,8 @@ use kvcore::outline::Anchor;
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::report::NodeReport;
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Revision, SnapshotId};
+use kvredis::script::ScriptId;
+use kvredis::transaction::{Transaction, Verdict};
 use placement::{Epoch, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -134,6 +136,17 @@ pub enum PeerRequest {
         /// Its name and address; the receiver's directory may not have it.
         sender: String,
     },
+    /// A client's transaction; executed if the receiver leads the partition. Since feature level 11.
+    Transact {
+        /// The partition of its tag, as the sender's ring has it.
+        partition: PartitionId,
+        /// The transaction.
+        transaction: Box<Transaction>,
+    },
+    /// Return a script from the receiver's cache. Since feature level 11.
+    FindScript(ScriptId),
+    /// Empty the receiver's script cache. Since feature level 11.
+    FlushScripts,
 }
 
 /// The answer to a [`PeerRequest`].
@@ -203,6 +216,10 @@ pub enum PeerAnswer {
     Kept(Kept),
     /// What happened, with [`EventsFound::anchors`]. Since feature level 8.
     AnchoredEvents(EventsFound, BTreeMap<PartitionId, Anchor>),
+    /// The result of a transaction. Since feature level 11.
+    Transacted(Verdict),
+    /// The text of a script, if it is cached. Since feature level 11.
+    Script(Option<Bytes>),
 }
 
 /// Who a node is.
@@ -309,6 +326,7 @@ impl PeerRequest {
             + match self {
                 Self::Write { partition: _, command } => command.size(),
                 Self::Read { partition: _, key, consistency: _ } => key.len(),
+                Self::Transact { partition: _, transaction } => transaction.size(),
                 Self::AcceptFounding(state) => state_size(state),
                 Self::Identify
                 | Self::Register(_)
@@ -324,6 +342,8 @@ impl PeerRequest {
                 | Self::Traffic { .. }
                 | Self::Compaction(_)
                 | Self::Fenced { .. }
+                | Self::FindScript(_)
+                | Self::FlushScripts
                 | Self::SupportedLevel => 512,
                 Self::RecoverGroup0 { gone } => 16 * gone.len(),
                 Self::ReplaceData { partitions } => 4 * partitions.len(),
@@ -383,6 +403,8 @@ impl PeerAnswer {
             + match self {
                 Self::Value { record, staleness_ms: _ } => record.as_ref().map_or(0, Bytes::len),
                 Self::Chunk(bytes) => bytes.len(),
+                Self::Transacted(verdict) => verdict.size(),
+                Self::Script(text) => text.as_ref().map_or(0, Bytes::len),
                 Self::Registered(state)
                 | Self::View { newer: Some(state), .. }
                 | Self::Founding(Some(state)) => state_size(state),

@@ -204,8 +204,18 @@ pub fn status(
             .or_else(|| read_only_until_ms.and_then(|_| end_read_only())),
         availability,
         timing,
+        redis_rejected: redis_rejected(reports),
         nodes,
     }
+}
+
+fn redis_rejected(reports: &Reports) -> BTreeMap<String, u64> {
+    let mut sums = BTreeMap::<String, u64>::new();
+    for (name, count) in reports.values().flat_map(|report| &report.redis_rejected) {
+        let sum = sums.entry(name.clone()).or_default();
+        *sum = sum.saturating_add(*count);
+    }
+    sums
 }
 
 /// Until when clients cannot write to some partition, by what its leader says.

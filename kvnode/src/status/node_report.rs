@@ -18,6 +18,7 @@ use crate::core_handle::CoreHandle;
 use crate::core_handle::groups::GroupTable;
 use crate::identity::local::LocalNode;
 use crate::observability::alarms::{Alarms, numbered};
+use crate::observability::rejections;
 use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::runtime::clock;
 use crate::transport::Peers;
@@ -146,6 +147,11 @@ impl Reporter {
             unreachable: peers.troubles(),
             relayed: peers.relayed(),
             vitals: if level >= Level::NINTH { vitals } else { Vitals::default() },
+            redis_rejected: if level >= Level::ELEVENTH {
+                rejections::counts()
+            } else {
+                BTreeMap::new()
+            },
         }
     }
 

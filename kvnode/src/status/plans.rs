@@ -501,5 +501,6 @@ pub fn settings(settings: &cluster::ClusterSettings) -> ClusterSettings {
         membership_voters: settings.group0_voters(),
         scrub_every_ms: millis(settings.scrub_every()),
         election_timeout_ms: millis(Some(settings.election_timeout())),
+        redis_databases: settings.redis_databases,
     }
 }

@@ -34,7 +34,8 @@ impl Store {
     fn run_with(&mut self, line: &str, mut between: impl FnMut(&mut Self)) -> Reply {
         let words: Vec<Bytes> =
             line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-        let mut operation = match crate::parse(&words, self.state.clock_ms) {
+        let origin = crate::Origin { now_ms: self.state.clock_ms, database: Default::default() };
+        let operation = match crate::parse(&words, origin) {
             Ok(Call::Key(operation)) => operation,
             Ok(other) => panic!("{other:?} is not about one key"),
             Err(reply) => return reply,
@@ -47,6 +48,12 @@ impl Store {
                     let record = self.read(&operation.key);
                     between(self);
                     Event::Read(record)
+                }
+                Effect::Replace(write, reply) => {
+                    match Event::of(self.rows.apply(&mut self.state, Command::Write(write))) {
+                        Some(Event::Written(_)) => return reply,
+                        _ => Event::Begun,
+                    }
                 }
                 Effect::Write(writes) => {
                     let outcome = self.rows.apply(&mut self.state, command_of(writes));
@@ -73,7 +80,7 @@ fn story(store: &mut Store, lines: &str) {
         }
         let reply = match store.run(command) {
             Reply::Null => "nil".to_owned(),
-            Reply::Status(word) => word.to_owned(),
+            Reply::Status(word) => word.into_owned(),
             Reply::Error(text) => text,
             Reply::Number(number) => number.to_string(),
             Reply::Bulk(bytes) => format!("{:?}", String::from_utf8_lossy(&bytes)),
@@ -132,6 +139,34 @@ fn numbers_and_parts_of_values_change() {
         setrange n 98 abc -> ERR string exceeds maximum allowed size (proto-max-bulk-len)
         setrange n 9223372036854775807 a -> ERR string exceeds maximum allowed size (proto-max-bulk-len)
         strlen n -> 7
+        "#,
+    );
+}
+
+#[test]
+fn a_hash_keeps_its_expiry_and_ends_with_its_last_field() {
+    story(
+        &mut Store::new(),
+        r#"
+        hset h a 1 b 2 a 3 -> 2
+        expire h 100 -> 1
+        hincrby h a 4 -> 7
+        hincrbyfloat h b 0.5 -> "2.5"
+        hincrby h b 1 -> ERR hash value is not an integer
+        hsetnx h a 0 -> 0
+        hget h a -> "7"
+        hlen h -> 2
+        ttl h -> 100
+        type h -> hash
+        get h -> WRONGTYPE Operation against a key holding the wrong kind of value
+        incr h -> WRONGTYPE Operation against a key holding the wrong kind of value
+        setrange h 0 x -> WRONGTYPE Operation against a key holding the wrong kind of value
+        hset h long 0123456789012345678901234567890123456789012345678901234567890123456789012345678 -> ERR the hash would exceed the value size limit of 100 bytes
+        hdel h a b c -> 2
+        type h -> none
+        set s 1 -> OK
+        hget s a -> WRONGTYPE Operation against a key holding the wrong kind of value
+        incrbyfloat s 0.1 -> "1.1"
         "#,
     );
 }

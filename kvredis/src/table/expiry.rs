@@ -29,7 +29,7 @@ fn invalid(arguments: &Arguments<'_>) -> Reply {
 }
 
 fn now(arguments: &Arguments<'_>) -> i64 {
-    i64::try_from(arguments.now_ms).unwrap_or(i64::MAX)
+    i64::try_from(arguments.origin.now_ms).unwrap_or(i64::MAX)
 }
 
 /// The end of a value that is stored for so long.

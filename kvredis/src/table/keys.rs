@@ -1,11 +1,10 @@
 //! Commands on values.
 
 use kvcore::partition::Condition;
-use placement::share_tag;
 
 use super::expiry::{Unit, ends_after_now, ends_of_word};
-use super::{Arguments, number, syntax};
-use crate::call::{Call, Combine, Scan, Together};
+use super::{Arguments, syntax};
+use crate::call::{Call, Combine, Together};
 use crate::operation::{Deed, Ends, Look, Operation, Told};
 use crate::reply::Reply;
 
@@ -17,7 +16,7 @@ pub(super) fn on_key(arguments: &Arguments<'_>, deed: Deed) -> Parsed {
 }
 
 fn on_all(arguments: &Arguments<'_>, deed: Deed, combine: Combine) -> Parsed {
-    let keys = arguments.words[1..].iter().cloned();
+    let keys = arguments.words[1..].iter().map(|key| arguments.stored(key));
     Ok(Call::Keys(keys.map(|key| Operation { key, deed: deed.clone() }).collect(), combine))
 }
 
@@ -38,7 +37,7 @@ pub(super) fn getrange(arguments: &Arguments<'_>) -> Parsed {
 }
 
 pub(super) fn mget(arguments: &Arguments<'_>) -> Parsed {
-    on_all(arguments, Deed::Look(Look::Value), Combine::List)
+    on_all(arguments, Deed::Look(Look::ValueIfString), Combine::List)
 }
 
 pub(super) fn exists(arguments: &Arguments<'_>) -> Parsed {
@@ -60,7 +59,7 @@ pub(super) fn append(arguments: &Arguments<'_>) -> Parsed {
 pub(super) fn setrange(arguments: &Arguments<'_>) -> Parsed {
     let offset = usize::try_from(arguments.number(2)?)
         .map_err(|_| Reply::error("offset is out of range"))?;
-    on_key(arguments, Deed::Overwrite { offset, part: arguments.word(3), length: 0 })
+    on_key(arguments, Deed::Overwrite { offset, part: arguments.word(3) })
 }
 
 pub(super) fn incr(arguments: &Arguments<'_>) -> Parsed {
@@ -179,54 +178,12 @@ pub(super) fn msetnx(arguments: &Arguments<'_>) -> Parsed {
 }
 
 fn together(arguments: &Arguments<'_>, only_new: bool) -> Parsed {
-    let words = &arguments.words[1..];
-    if !words.len().is_multiple_of(2) {
-        return Err(arguments.wrong_number());
-    }
-    let first = &words[0];
-    if words.iter().step_by(2).any(|key| !share_tag(first, key)) {
-        let text = "CROSSSLOT Keys in request don't hash to the same slot";
-        return Err(Reply::Error(text.to_owned()));
-    }
-    let pairs = words.chunks_exact(2).map(|pair| (pair[0].clone(), pair[1].clone()));
+    let pairs = arguments.pairs(1)?.map(|(key, value)| (arguments.stored(&key), value));
     // Of several values for a key, the last one is there in the end.
     let pairs: std::collections::BTreeMap<_, _> = pairs.collect();
     Ok(Call::Together(Together { pairs: pairs.into_iter().collect(), only_new }))
 }
 
-/// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
-pub(super) fn scan(arguments: &Arguments<'_>) -> Parsed {
-    /// More than in Redis, where a page costs no way to other nodes.
-    const COUNT_DEFAULT: u32 = 100;
-    const PATTERN_BYTES_MAX: usize = 1024;
-    let cursor = std::str::from_utf8(&arguments.words[1]).ok().and_then(|text| text.parse().ok());
-    let cursor = cursor.ok_or_else(|| Reply::error("invalid cursor"))?;
-    let mut scan = Scan { cursor, pattern: None, count: COUNT_DEFAULT };
-    let mut wants_strings = true;
-    for option in arguments.words[2..].chunks(2) {
-        let [word, operand] = option else { return syntax() };
-        match &word.to_ascii_lowercase()[..] {
-            b"match" if operand.len() > PATTERN_BYTES_MAX => {
-                let text = format!("pattern is too long: the limit is {PATTERN_BYTES_MAX} bytes");
-                return Err(Reply::error(text));
-            }
-            b"match" => scan.pattern = Some(operand.clone()).filter(|pattern| pattern != "*"),
-            b"count" => match number(operand)? {
-                ..1 => return syntax(),
-                count => scan.count = u32::try_from(count).unwrap_or(u32::MAX),
-            },
-            b"type" => wants_strings = operand.eq_ignore_ascii_case(b"string"),
-            _ => return syntax(),
-        }
-    }
-    if !wants_strings {
-        // All values are strings.
-        let nothing = Reply::Array(vec![Reply::text("0"), Reply::Array(Vec::new())]);
-        return Ok(Call::Answered(nothing));
-    }
-    Ok(Call::Scan(scan))
-}
-
-pub(super) fn dbsize(_: &Arguments<'_>) -> Parsed {
-    Ok(Call::Size)
+pub(super) fn incrbyfloat(arguments: &Arguments<'_>) -> Parsed {
+    on_key(arguments, Deed::AddFloat(arguments.float(2)?))
 }

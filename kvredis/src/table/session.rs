@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use super::{Arguments, ROWS, Row, row, syntax, wrong_number};
-use crate::call::{Call, Session};
+use crate::call::{Call, ClusterQuery, Session};
+use crate::database::Database;
 use crate::number::integer;
 use crate::reply::{Protocol, Reply};
 
@@ -30,10 +31,25 @@ pub(super) fn echo(arguments: &Arguments<'_>) -> Parsed {
 }
 
 pub(super) fn select(arguments: &Arguments<'_>) -> Parsed {
-    match arguments.number(1)? {
-        0 => answered(Reply::OK),
-        _ => Err(Reply::error("DB index is out of range")),
-    }
+    let database = Database::new(arguments.number(1)?);
+    ask(Session::Select(database.ok_or_else(|| Reply::error("DB index is out of range"))?))
+}
+
+pub(super) fn time(arguments: &Arguments<'_>) -> Parsed {
+    let now_ms = arguments.origin.now_ms;
+    let parts = [now_ms / 1000, now_ms % 1000 * 1000].map(|part| Reply::text(part.to_string()));
+    answered(Reply::Array(parts.into()))
+}
+
+pub(super) fn cluster(arguments: &Arguments<'_>) -> Parsed {
+    let known = [("slots", 2), ("shards", 2), ("nodes", 2), ("info", 2), ("myid", 2)];
+    ask(Session::Cluster(match subcommand(arguments, &known)?.0 {
+        "slots" => ClusterQuery::Slots,
+        "shards" => ClusterQuery::Shards,
+        "nodes" => ClusterQuery::Nodes,
+        "info" => ClusterQuery::Info,
+        _ => ClusterQuery::Id,
+    }))
 }
 
 /// Clients of a Redis cluster send it before they read from a replica. Here every node answers every read.
@@ -104,7 +120,7 @@ fn legal_name(word: &Bytes) -> Result<Bytes, Reply> {
 }
 
 /// Splits off the name of a subcommand, and checks how many words it takes: so many, or at least so many if negative.
-fn subcommand<'a>(
+pub(super) fn subcommand<'a>(
     arguments: &Arguments<'a>,
     known: &[(&'static str, i64)],
 ) -> Result<(&'static str, &'a [Bytes]), Reply> {
@@ -185,6 +201,12 @@ fn keys_of(request: &[Bytes]) -> Result<Reply, Reply> {
     let row = row(&request[0]).ok_or_else(|| Reply::error("Invalid command specified"))?;
     if !row.takes(request.len()) {
         return Err(Reply::error("Invalid number of arguments specified for command"));
+    }
+    if row.name.starts_with("eval") {
+        let count = integer(&request[2]).and_then(|count| usize::try_from(count).ok());
+        let keys = count.and_then(|count| request[3..].get(..count));
+        let keys = keys.ok_or_else(|| Reply::error("Invalid arguments specified for command"))?;
+        return Ok(Reply::Array(keys.iter().cloned().map(Reply::Bulk).collect()));
     }
     let [first, last, step] = row.keys.map(|place| usize::try_from(place).ok());
     let (Some(first @ 1..), Some(step)) = (first, step) else {

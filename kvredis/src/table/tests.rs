@@ -8,7 +8,7 @@ const NOW_MS: u64 = 1_700_000_000_000;
 fn understand(line: &str) -> Result<Call, Reply> {
     let words: Vec<Bytes> =
         line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-    super::parse(&words, NOW_MS)
+    super::parse(&words, super::Origin { now_ms: NOW_MS, database: Default::default() })
 }
 
 #[test]
@@ -18,7 +18,13 @@ fn what_is_wrong_is_told_in_the_words_of_redis() {
         ("GET", "ERR wrong number of arguments for 'get' command"),
         ("ping a b", "ERR wrong number of arguments for 'ping' command"),
         ("mset a 1 b", "ERR wrong number of arguments for 'mset' command"),
-        ("mset a 1 b 2", "CROSSSLOT Keys in request don't hash to the same slot"),
+        ("hset a f 1 g", "ERR wrong number of arguments for 'hset' command"),
+        ("hrandfield a -9223372036854775808", "ERR value is out of range"),
+        ("incrbyfloat a x", "ERR value is not a valid float"),
+        ("eval x -1", "ERR Number of keys can't be negative"),
+        ("eval x 2 a", "ERR Number of keys can't be greater than number of args"),
+        ("evalsha x 0", "NOSCRIPT No matching script. Please use EVAL."),
+        ("copy a a", "ERR source and destination objects are the same"),
         ("set a b foo", "ERR syntax error"),
         ("set a b nx xx", "ERR syntax error"),
         ("set a b ex", "ERR syntax error"),
@@ -41,7 +47,7 @@ fn what_is_wrong_is_told_in_the_words_of_redis() {
         ("setrange a -1 b", "ERR offset is out of range"),
         ("scan x", "ERR invalid cursor"),
         ("scan 0 count 0", "ERR syntax error"),
-        ("select 1", "ERR DB index is out of range"),
+        ("select 16", "ERR DB index is out of range"),
         ("hello 4", "NOPROTO unsupported protocol version"),
         ("hello 3 foo", "ERR Syntax error in HELLO option 'foo'"),
         ("client foo", "ERR unknown subcommand 'foo'. Try CLIENT HELP."),
@@ -74,5 +80,6 @@ fn commands_tell_where_their_keys_are() {
     };
     assert_eq!(keys("command getkeys mset a 1 b 2"), 2);
     assert_eq!(keys("command getkeys get a"), 1);
+    assert_eq!(keys("command getkeys evalsha x 2 a b c"), 2);
     assert!(understand("command getkeys ping").is_err());
 }

@@ -137,6 +137,7 @@ fn expected(condition: Condition) -> Expected {
         Condition::Always => Expected::Anything,
         Condition::Absent => Expected::Absent,
         Condition::Present => Expected::Present,
+        Condition::Unchanged(_) => panic!("simulated clients compare only versions"),
         Condition::Version(version) => Expected::Version(slot(version)),
     }
 }

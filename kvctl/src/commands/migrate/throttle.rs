@@ -121,6 +121,8 @@ fn in_words(settings: &ClusterSettings, shown: Shown) -> String {
         if let timeout @ 1.. = settings.election_timeout_ms {
             text.push_str(&entry("election", &format!("after {timeout} ms without a leader")));
         }
+        let databases = if settings.redis_databases { "0 to 15" } else { "0 only" };
+        text.push_str(&entry("redis", &format!("databases {databases}")));
     }
     text
 }

@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod compaction;
+mod databases;
 pub(crate) mod hot_keys;
 pub(crate) mod maintenance;
 pub(crate) mod plans;

@@ -232,6 +232,7 @@ pub async fn configure(
         membership_voters: group0_voters,
         scrub_every_ms,
         election_timeout_ms,
+        enable_redis_databases,
     } = request;
     check_election_timeout(election_timeout_ms)?;
     if repair_after_ms.is_some_and(|after| (1..1000).contains(&after) || after > GRACE_MS_MAX) {
@@ -245,6 +246,9 @@ pub async fn configure(
         let detail = "`scrub_every_ms` must be 0, or between 1 minute and 100 years";
         return Err(refuse(ProblemCode::MalformedRequest, detail));
     }
+    if enable_redis_databases {
+        super::databases::require_unused(&app, deadline).await?;
+    }
     let change = SettingsChange {
         copy_bytes_per_second,
         moves_per_node,
@@ -253,6 +257,7 @@ pub async fn configure(
         group0_voters,
         scrub_every_ms,
         election_timeout_ms,
+        enable_redis_databases,
     };
     let changed = commands::configure(app.admin(), change, deadline).await;
     changed.map_err(|error| app.refused(error))?;

@@ -17,8 +17,8 @@ use kvapi::batch::{
 use kvapi::headers::{CONTENT_TYPE_DEFAULT, KV_IDEMPOTENT_REPLAY};
 use kvapi::{Consistency, Outcome, Problem, ProblemCode, Retry};
 use kvcore::partition::{
-    Action, Command, Condition, Lifetime, Limits, Once, Record, Settled, Write, WriteOutcome,
-    WriteResult,
+    Action, Command, Condition, Lifetime, Limits, Once, Record, RecordHead, Settled, Write,
+    WriteOutcome, WriteResult,
 };
 use kvcore::{Level, Version};
 use placement::share_tag;
@@ -94,8 +94,12 @@ pub async fn batch(
         let write = parse(&app, op, once).map_err(|detail| {
             refuse(ProblemCode::MalformedRequest, format!("operation {place}: {detail}"))
         })?;
+        if write.action == Action::Check && !request.atomic {
+            let detail = format!("operation {place}: `check` requires `\"atomic\": true`");
+            return Err(refuse(ProblemCode::MalformedRequest, detail));
+        }
         let need = match write.action {
-            Action::Read => Need::Read(&write.key),
+            Action::Read | Action::Check => Need::Read(&write.key),
             _ => Need::Write(&write.key),
         };
         caller.require(need)?;
@@ -145,6 +149,16 @@ fn parse(app: &App, op: BatchOp, once: Option<Once>) -> Result<Write, String> {
         return Err(format!("a key must be 1 to {} bytes long", Limits::KEY_BYTES_MAX));
     }
     let condition = condition_of(op.if_match, op.if_none_match.as_deref())?;
+    let condition = match (condition, op.if_expires_at_ms) {
+        (condition, None) => condition,
+        (Condition::Version(version), Some(at_ms)) => Condition::Unchanged(RecordHead {
+            version,
+            expires_at_ms: (at_ms > 0).then_some(at_ms),
+        }),
+        (_, Some(_)) => {
+            return Err("`if_expires_at_ms` requires a version in `if_match`".to_owned());
+        }
+    };
     let is_default = |text: &String| text.is_empty() || text == CONTENT_TYPE_DEFAULT;
     let content_type = content_type.filter(|text| !is_default(text));
     let is_sendable = |text: &String| {
@@ -163,6 +177,10 @@ fn parse(app: &App, op: BatchOp, once: Option<Once>) -> Result<Write, String> {
     let missing = "`value` or `value_b64` is missing";
     let action = match kind {
         OpKind::Get => Action::Read,
+        OpKind::Check if condition == Condition::Always => {
+            return Err("`check` requires `if_match` or `if_none_match`".to_owned());
+        }
+        OpKind::Check => Action::Check,
         OpKind::Delete => Action::Delete,
         OpKind::Put => Action::Put {
             value: value()?.ok_or(missing)?,
@@ -441,8 +459,8 @@ async fn together(
         let detail = format!("the atomic batch is {bytes} bytes; the limit is {ATOMIC_BYTES_MAX}");
         return Err(refuse(ProblemCode::ValueTooLarge, detail));
     }
-    let written = |write: &Write| (write.action != Action::Read).then(|| write.key.clone());
-    let written: Vec<Option<Bytes>> = writes.iter().map(written).collect();
+    let keys: Vec<(Bytes, bool)> =
+        writes.iter().map(|write| (write.key.clone(), write.action.changes_key())).collect();
     let command = Command::Batch(writes);
     app.require_level(command.since(), "one of the operations")?;
     let served = app.service().write(command, options).await;
@@ -452,17 +470,16 @@ async fn together(
     };
     match served.value {
         WriteOutcome::Settled { settled: Settled::All(results), is_repeat } => {
-            let results = results.into_iter().zip(&written).map(|(result, written)| {
+            let results = results.into_iter().zip(&keys).map(|(result, (_, is_written))| {
                 let told = told(result, is_repeat);
-                if written.is_none() { held(told, share) } else { told }
+                if *is_written { told } else { held(told, share) }
             });
             Ok((Ok(results.collect()), is_repeat))
         }
         WriteOutcome::Settled { settled: Settled::None { place, result }, is_repeat } => {
             let mut problem = problem_of(&result).unwrap_or_else(|| nonsense(&result));
-            let mut before = written.iter().take(place as usize).flatten();
-            let key = written.get(place as usize).and_then(Option::as_ref);
-            if key.is_some_and(|key| before.any(|it| it == key)) {
+            let mut before = keys.iter().take(place as usize).filter(|(_, is_written)| *is_written);
+            if keys.get(place as usize).is_some_and(|(key, _)| before.any(|(it, _)| it == key)) {
                 // The version that it met went with the rest of the batch.
                 problem.etag = None;
                 if problem.code == ProblemCode::PreconditionFailed {

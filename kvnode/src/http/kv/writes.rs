@@ -112,7 +112,8 @@ pub fn problem_of(result: &WriteResult) -> Option<Problem> {
         | WriteResult::Deleted(_)
         | WriteResult::Counted { .. }
         | WriteResult::Touched(_)
-        | WriteResult::Read(_) => None,
+        | WriteResult::Read(_)
+        | WriteResult::Checked => None,
         WriteResult::Unread => {
             let detail = "the value does not fit in the batch response: read the key separately";
             problem(ProblemCode::ValueTooLarge, detail.to_owned())

@@ -206,6 +206,35 @@ async fn an_atomic_batch_changes_all_or_nothing() {
 }
 
 #[tokio::test]
+async fn an_atomic_batch_checks_the_version_and_expiry_of_a_key_without_writing_it() {
+    let server = TestServer::founded().await;
+    let mut connection = server.connect().await;
+    connection.ask("PUT /v1/kv/{u}a", "", b"1").await;
+    let check = |at_ms: u64| json!({"op": "check", "key": "{u}a", "if_match": 1, "if_expires_at_ms": at_ms});
+    let count =
+        |check: Value| json!({"atomic": true, "ops": [{"op": "incr", "key": "{u}n"}, check]});
+    assert_eq!(batch(&mut connection, "", &count(check(0))).await.0, 200);
+
+    let touch =
+        json!({"ops": [{"op": "touch", "key": "{u}a", "ttl": 100}, {"op": "get", "key": "{u}a"}]});
+    let (_, touched) = batch(&mut connection, "", &touch).await;
+    let at_ms = touched["results"][1]["expires_at_ms"].as_u64().unwrap();
+    let cases = [
+        (count(check(0)), 412),
+        (count(check(at_ms)), 200),
+        (count(json!({"op": "check", "key": "{u}a", "if_none_match": "*"})), 412),
+        (count(json!({"op": "check", "key": "{u}a"})), 400),
+        (count(json!({"op": "check", "key": "{u}a", "if_match": "*", "if_expires_at_ms": 0})), 400),
+        (json!({"ops": [check(at_ms)]}), 400),
+    ];
+    for (request, expected) in cases {
+        assert_eq!(batch(&mut connection, "", &request).await.0, expected, "{request}");
+    }
+    assert_eq!(server.backend().record(b"{u}n").unwrap().value, "2");
+    assert_eq!(server.backend().record(b"{u}a").unwrap().version.get(), 1);
+}
+
+#[tokio::test]
 async fn a_batch_reads_no_more_than_its_answer_has_room_for() {
     let server = TestServer::founded().await;
     let mut connection = server.connect().await;

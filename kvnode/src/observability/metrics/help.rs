@@ -38,6 +38,7 @@ const COUNTERS: &[(&str, &str)] = &[
         "ringkv_redis_commands_total",
         "Redis commands completed, by result: ok, error (client error) or failed.",
     ),
+    ("ringkv_redis_rejected_commands_total", "Redis commands rejected as unsupported, by command."),
     ("ringkv_prefetched_rows_total", "Rows requested from disk in order to apply writes."),
     ("ringkv_prefetches_total", "Times that a partition waited for disk reads to apply writes."),
     ("ringkv_snapshot_received_bytes_total", "Snapshot bytes received."),

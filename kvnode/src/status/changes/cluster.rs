@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use kvapi::plans::MoveStage;
 use kvcore::cluster::{ClusterSettings, ClusterState, Health, RateLimits};
+use kvredis::Database;
 use migration::{AbortReason, Move, Obstacle, Phase, Plan, PlanKind, Stage, Step};
 use placement::{Epoch, NodeId};
 
@@ -142,12 +143,14 @@ fn seconds(settings: &ClusterSettings) -> u64 {
 }
 
 fn settings(old: &ClusterSettings, new: &ClusterSettings) -> Option<Line> {
+    let databases = |settings: &ClusterSettings| Database::count(settings.redis_databases).into();
     let pairs = [
         ("transfer bytes per second", old.copy.bytes_per_second, new.copy.bytes_per_second),
         ("moves per node", old.copy.moves_per_node.into(), new.copy.moves_per_node.into()),
         ("grace period in seconds", old.grace_ms / 1000, new.grace_ms / 1000),
         ("repair delay in seconds", seconds(old), seconds(new)),
         ("election timeout in ms", millis(old.election_timeout()), millis(new.election_timeout())),
+        ("Redis databases", databases(old), databases(new)),
         ("membership voters", old.group0_voters().into(), new.group0_voters().into()),
     ];
     let changed = pairs.iter().filter(|(_, old, new)| old != new);

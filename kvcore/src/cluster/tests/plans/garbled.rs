@@ -38,6 +38,7 @@ fn stages() -> (Vec<ClusterState>, Vec<ClusterCommand>) {
         ClusterCommand::Advance { epoch: Epoch::new(1), moves: (0..3).map(of).collect(), at_ms: 9 }
     };
     let settings = SettingsChange {
+        enable_redis_databases: false,
         copy_bytes_per_second: Some(1),
         moves_per_node: Some(1),
         grace_ms: Some(1),

@@ -1,0 +1,34 @@
+//! The check before the Redis databases 1 to 15 are enabled.
+
+use std::time::Instant;
+
+use futures_util::future::try_join_all;
+use kvapi::ProblemCode;
+use kvapi::scan::{PAGE_BYTES_MAX, ScanOrder};
+use kvredis::Database;
+
+use crate::frontend::rejection::{Refusal, of_request, refuse};
+use crate::http::server::app::App;
+use crate::rpc::listing::KeyRange;
+
+/// Rejects the request if an existing key would become part of a database, where `FLUSHDB` could delete it.
+pub async fn require_unused(app: &App, deadline: Instant) -> Result<(), Refusal> {
+    let view = app.service().newest_view().await;
+    if view.as_ref().is_some_and(|view| view.state.settings.redis_databases) {
+        return Ok(());
+    }
+    let first_key = |database: Database| {
+        let (prefix, bytes_max) = (database.prefix(), PAGE_BYTES_MAX);
+        let range = KeyRange { prefix, after: None, keys_max: 1, bytes_max, keys_only: true };
+        app.service().list(range, ScanOrder::Partition, Default::default(), deadline)
+    };
+    let pages = try_join_all(Database::with_prefixes().map(first_key)).await;
+    let pages = pages.map_err(|error| of_request(error, view.as_deref()))?;
+    let Some((key, _)) = pages.iter().find_map(|page| page.records.first()) else { return Ok(()) };
+    let detail = format!(
+        "cannot enable the Redis databases: the key `{}` already uses one of their prefixes; \
+         rename or delete all keys under `redis-db/1/` to `redis-db/15/`",
+        key.escape_ascii()
+    );
+    Err(refuse(ProblemCode::MalformedRequest, detail))
+}

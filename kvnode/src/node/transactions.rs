@@ -1,0 +1,38 @@
+//! The node as the service that runs transactions and scripts.
+
+use futures_util::future::BoxFuture;
+use kvredis::Reply;
+use kvredis::script::{Script, ScriptId};
+use kvredis::transaction::{Transaction, Verdict};
+
+use super::Node;
+use crate::rate_limits::Use;
+use crate::router::RequestOptions;
+use crate::rpc::error::RequestError;
+use crate::service::TransactionService;
+
+impl TransactionService for Node {
+    fn admit(&self, uses: &[(&[u8], Use)]) -> Result<(), RequestError> {
+        Ok(self.limiter().admit(uses.iter().copied())?)
+    }
+
+    fn transact(
+        &self,
+        transaction: Transaction,
+        options: RequestOptions,
+    ) -> BoxFuture<'_, Result<Verdict, RequestError>> {
+        Box::pin(self.router().transact(transaction, options))
+    }
+
+    fn load_script<'a>(&'a self, script: &'a Script) -> BoxFuture<'a, Result<(), Reply>> {
+        Box::pin(self.router().store().scripts.load(script))
+    }
+
+    fn find_script(&self, id: ScriptId) -> BoxFuture<'_, Option<Script>> {
+        Box::pin(self.router().find_script(id))
+    }
+
+    fn flush_scripts(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.router().flush_scripts())
+    }
+}

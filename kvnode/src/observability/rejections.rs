@@ -1,0 +1,29 @@
+//! Counts the Redis commands that this process has rejected as unsupported. Libraries often hide these errors.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+/// Global, like the metrics recorder. The names come from a fixed set.
+static COUNTS: Mutex<BTreeMap<&'static str, u64>> = Mutex::new(BTreeMap::new());
+
+/// Counts a rejected command, and logs the first one of each name. `reason` must contain no text of a client.
+pub fn note(name: &'static str, reason: &str) {
+    metrics::counter!("ringkv_redis_rejected_commands_total", "command" => name).increment(1);
+    let mut counts = COUNTS.lock().unwrap_or_else(PoisonError::into_inner);
+    let count = counts.entry(name).or_default();
+    *count += 1;
+    if *count == 1 {
+        tracing::warn!(command = name, "rejected a Redis command: {reason}");
+    }
+}
+
+/// Counts the unknown commands that scripts have called.
+pub fn note_in_scripts(names: &[&'static str]) {
+    names.iter().for_each(|name| note(name, "a script called an unknown command"));
+}
+
+/// The counts since the process started.
+pub fn counts() -> BTreeMap<String, u64> {
+    let counts = COUNTS.lock().unwrap_or_else(PoisonError::into_inner);
+    counts.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect()
+}

@@ -1,0 +1,99 @@
+//! Decides how each command is executed: as plain reads and writes, as a transaction, or by the connection.
+
+use bytes::Bytes;
+use kvredis::operation::Deed;
+use kvredis::transaction::Step;
+use kvredis::{Call, Database, Operation, Origin, Reply};
+
+use super::errors::{no_room, nonsense};
+use super::keys::Keys;
+use super::keyspace::Keyspace;
+use super::serve::RedisServer;
+use super::session::Session;
+use super::transactions::Transactions;
+use crate::frontend::auth::Caller;
+use crate::frontend::quotas::Quotas;
+
+/// What the next command of a connection can use.
+pub struct Commands<'a> {
+    pub server: &'a RedisServer,
+    pub caller: &'a Caller,
+    pub quotas: &'a Quotas,
+    pub session: &'a mut Session,
+}
+
+impl RedisServer {
+    /// Parses a request that arrives now.
+    pub(super) fn parse(&self, words: &[Bytes], database: Database) -> Result<Call, Reply> {
+        kvredis::parse(words, Origin { now_ms: self.frontend.service().clock_ms(), database })
+    }
+}
+
+impl Transactions<'_> {
+    /// Executes a command on one key.
+    pub async fn on_key(
+        self,
+        operation: Operation,
+        step: Step,
+        quotas: &Quotas,
+    ) -> Result<Reply, Reply> {
+        let frontend = &self.server.frontend;
+        // Once it has written, its reply must be sent whether there is room or not.
+        let has_room = || quotas.answers.take(frontend.limits().value_bytes_max).is_some();
+        if operation.writes() && operation.reads() && !has_room() {
+            return Err(no_room());
+        }
+        // Before the level of transactions there are no hashes, and strings need no check of their type.
+        let is_new = matches!(operation.deed, Deed::WriteHash(_));
+        if is_new || (operation.writes_by_type() && self.require_level().is_ok()) {
+            return Box::pin(self.one(Call::Key(operation), step)).await;
+        }
+        Keys::new(frontend, self.caller).one(operation).await
+    }
+}
+
+impl<'a> Commands<'a> {
+    pub fn keys(&self) -> Keys<'a> {
+        Keys::new(&self.server.frontend, self.caller)
+    }
+
+    pub fn transactions(&self) -> Transactions<'a> {
+        Transactions { server: self.server, caller: self.caller }
+    }
+
+    /// Executes a command. Its futures are boxed, so that the frequent commands do not pay for their size.
+    pub async fn execute(&mut self, call: Call, words: Vec<Bytes>) -> Result<Reply, Reply> {
+        let (server, database) = (self.server, self.session.database);
+        let (step, keyspace) =
+            (Step { database, words }, || Keyspace { server, keys: self.keys(), database });
+        match call {
+            Call::Answered(reply) => Ok(reply),
+            Call::Key(it) => Box::pin(self.transactions().on_key(it, step, self.quotas)).await,
+            Call::Keys(operations, combine) => {
+                Box::pin(self.keys().several(operations, combine, self.quotas)).await
+            }
+            Call::Together(it) => {
+                Box::pin(self.keys().together(it, server.options.cross_tag)).await
+            }
+            Call::Transfer(_) | Call::Eval(_) => {
+                Box::pin(self.transactions().one(call, step)).await
+            }
+            Call::Control(control) => Box::pin(self.control(control)).await,
+            Call::Scan(scan) => Box::pin(keyspace().scan(scan)).await,
+            Call::Names(pattern) => Box::pin(keyspace().names(pattern)).await,
+            Call::Size => Box::pin(keyspace().size()).await,
+            Call::FlushDatabase => Box::pin(keyspace().flush(false)).await,
+            Call::FlushAll => Box::pin(keyspace().flush(true)).await,
+            Call::Session(_) | Call::Scripts(_) => Box::pin(self.without_keys(call)).await,
+        }
+    }
+
+    /// Executes a command on the connection, the node or the script cache.
+    pub async fn without_keys(&mut self, call: Call) -> Result<Reply, Reply> {
+        match call {
+            Call::Session(call) => self.session.answer(self.server, call).await,
+            Call::Scripts(call) => self.transactions().scripts(call).await,
+            _ => Err(nonsense()),
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! Commands on all keys of a database: `SCAN`, `KEYS`, `DBSIZE` and the flushes.
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX, ScanOrder};
+use kvredis::operation::Deed;
+use kvredis::reply::REPLY_BYTES_MAX;
+use kvredis::{Database, Operation, Reply, Scan, glob, hash, rejection};
+
+use super::errors::{in_pipeline, of_error};
+use super::keys::{Keys, PARTS_AT_ONCE_MAX};
+use super::serve::RedisServer;
+use crate::frontend::auth::Need;
+use crate::rpc::listing::KeyRange;
+
+/// Keys that are compared with a pattern before others get their turn.
+const KEYS_IN_A_ROW_MAX: usize = 64;
+/// The most keys that `KEYS` returns.
+const NAMES_MAX: usize = 100_000;
+
+/// A database, for one command of a client.
+pub struct Keyspace<'a> {
+    pub server: &'a RedisServer,
+    pub keys: Keys<'a>,
+    pub database: Database,
+}
+
+/// The keys of a page that a [`Scan`] selects.
+struct Page {
+    /// Their names in the database.
+    names: Vec<Bytes>,
+    /// The stored key after which the next page begins; none on the last page.
+    last: Option<Bytes>,
+}
+
+fn all(pattern: Option<Bytes>) -> Scan {
+    Scan { cursor: 0, pattern, count: PAGE_KEYS_MAX, kind: None }
+}
+
+impl Keyspace<'_> {
+    /// A page of keys.
+    pub async fn scan(&self, scan: Scan) -> Result<Reply, Reply> {
+        let cursors = &self.server.cursors;
+        let after = match scan.cursor {
+            0 => None,
+            cursor => Some(cursors.find(cursor).ok_or_else(|| {
+                let text = "invalid cursor: it has expired or belongs to another node; restart \
+                    the scan with cursor 0";
+                Reply::error(text)
+            })?),
+        };
+        let Page { names, last } = self.page(&scan, after).await?;
+        let next = last.map_or(0, |last| cursors.add(last, scan.cursor));
+        let names = names.into_iter().map(Reply::Bulk).collect();
+        Ok(Reply::Array(vec![Reply::text(next.to_string()), Reply::Array(names)]))
+    }
+
+    /// All keys that match a pattern, unless they are too many.
+    pub async fn names(&self, pattern: Bytes) -> Result<Reply, Reply> {
+        let (scan, mut after) = (all(Some(pattern)), None);
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        loop {
+            let Page { names, last } = self.page(&scan, after).await?;
+            bytes += names.iter().map(Bytes::len).sum::<usize>();
+            // A name would keep its whole page in memory.
+            found.extend(names.iter().map(|name| Reply::Bulk(Bytes::copy_from_slice(name))));
+            if found.len() > NAMES_MAX || bytes > REPLY_BYTES_MAX {
+                return Err(rejection::unsupported(format_args!(
+                    "KEYS returns at most {NAMES_MAX} keys and {REPLY_BYTES_MAX} bytes; use SCAN"
+                )));
+            }
+            let Some(last) = last else { return Ok(Reply::Array(found)) };
+            after = Some(last);
+        }
+    }
+
+    /// Counts the keys.
+    pub async fn size(&self) -> Result<Reply, Reply> {
+        let (mut count, mut after) = (0, None);
+        loop {
+            let Page { names, last } = self.page(&all(None), after).await?;
+            count += names.len();
+            let Some(last) = last else { return Ok(Reply::count(count)) };
+            after = Some(last);
+        }
+    }
+
+    /// Deletes the keys of this database, or of all databases. This is not atomic.
+    pub async fn flush(mut self, is_all: bool) -> Result<Reply, Reply> {
+        if (is_all || self.database == Database::ZERO) && !self.server.options.allows_flush {
+            return Err(rejection::unsupported(
+                "flushing database 0 also deletes the keys of HTTP clients; use FLUSHDB in a \
+                 database from 1 to 15, or start the node with --redis-allow-flush",
+            ));
+        }
+        let mut databases = vec![if is_all { Database::ZERO } else { self.database }];
+        databases.extend(Database::with_prefixes().filter(|_| is_all));
+        let prefix = databases[0].prefix();
+        self.keys.require([Need::Read(&prefix), Need::Write(&prefix)])?;
+        for database in databases {
+            self.database = database;
+            self.delete_all().await.map_err(incomplete)?;
+        }
+        Ok(Reply::OK)
+    }
+
+    async fn delete_all(&mut self) -> Result<(), Reply> {
+        let mut after = None;
+        loop {
+            // Each page has the time of a command.
+            self.keys = Keys::new(self.keys.frontend, self.keys.caller);
+            let Page { names, last } = self.page(&all(None), after).await?;
+            let (keys, database) = (&self.keys, self.database);
+            let delete =
+                |name| keys.perform(Operation { key: database.stored(&name), deed: Deed::Delete });
+            let deletes = stream::iter(names.into_iter().map(delete));
+            deletes.buffer_unordered(PARTS_AT_ONCE_MAX).try_for_each(async |_| Ok(())).await?;
+            let Some(last) = last else { return Ok(()) };
+            after = Some(last);
+        }
+    }
+
+    async fn page(&self, scan: &Scan, after: Option<Bytes>) -> Result<Page, Reply> {
+        let (frontend, root) = (self.keys.frontend, self.database.prefix());
+        let pattern = scan.pattern.as_deref().unwrap_or(b"*");
+        let prefix = Bytes::from([&root[..], glob::prefix(pattern)].concat());
+        self.keys.require([Need::Read(&prefix)])?;
+        // Only a whole record has the type.
+        let (keys_max, keys_only) = (scan.count.min(PAGE_KEYS_MAX), scan.kind.is_none());
+        let range = KeyRange { prefix, after, keys_max, bytes_max: PAGE_BYTES_MAX, keys_only };
+        let (order, deadline) = (ScanOrder::Partition, self.keys.options.deadline);
+        let listed = frontend.service().list(range, order, Default::default(), deadline).await;
+        let page = listed.map_err(|error| of_error(frontend, error))?;
+        let last = page.records.last().filter(|_| page.more).map(|(key, _)| key.clone());
+        let (mut names, has_databases) = (Vec::new(), self.server.has_databases());
+        for (index, (key, record)) in page.records.into_iter().enumerate() {
+            let is_here = !has_databases || Database::of(&key) == self.database;
+            let has_kind = scan.kind.as_ref().is_none_or(|kind| kind == hash::type_of(&record));
+            if is_here && has_kind && glob::matches(pattern, &key[root.len()..]) {
+                names.push(key.slice(root.len()..));
+            }
+            if index % KEYS_IN_A_ROW_MAX == KEYS_IN_A_ROW_MAX - 1 {
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(Page { names, last })
+    }
+}
+
+/// A flush that fails may have deleted some keys.
+fn incomplete(error: Reply) -> Reply {
+    match in_pipeline(error) {
+        Reply::Error(cause) => {
+            Reply::error(format_args!("the flush is incomplete; one of its steps failed ({cause})"))
+        }
+        other => other,
+    }
+}

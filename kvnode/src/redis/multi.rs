@@ -1,0 +1,192 @@
+//! `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
+//!
+//! Nothing between `MULTI` and `EXEC` is executed on its own, whatever goes wrong.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use bytes::Bytes;
+use kvapi::batch::BATCH_BYTES_MAX;
+use kvcore::partition::{Condition, Record};
+use kvredis::call::{Control, Session};
+use kvredis::multi::{Plan, Queued};
+use kvredis::transaction::{KEYS_MAX, Step};
+use kvredis::{Call, Database, Reply, rejection};
+
+use super::commands::Commands;
+use super::errors::{in_pipeline, of_refusal};
+use super::session::require_enabled;
+use crate::frontend::auth::Need;
+use crate::frontend::quotas::Share;
+use crate::frontend::reading::BodyError;
+use crate::frontend::rejection::of_body;
+
+/// The transaction state of a connection.
+#[derive(Debug, Default)]
+pub struct Multi {
+    queue: Option<Queue>,
+    watched: BTreeMap<Bytes, Condition>,
+    /// A `WATCH` has failed. `EXEC` then aborts, because a client may have ignored the error.
+    has_lost_watch: bool,
+    /// The memory of the queued commands and the watched keys.
+    memory: Option<Share>,
+    bytes: usize,
+}
+
+#[derive(Debug)]
+struct Queue {
+    commands: Vec<Queued>,
+    /// The database of the next command: `SELECT` is queued too.
+    database: Database,
+    /// A command could not be queued.
+    has_failed: bool,
+}
+
+impl Multi {
+    /// Whether commands are queued instead of executed.
+    pub fn is_open(&self) -> bool {
+        self.queue.is_some()
+    }
+
+    /// Makes `EXEC` fail, if a transaction is open.
+    pub fn fail(&mut self) {
+        if let Some(queue) = &mut self.queue {
+            (queue.has_failed, queue.commands) = (true, Vec::new());
+        }
+    }
+}
+
+impl Commands<'_> {
+    /// Queues a request. Returns none for a request that is executed immediately.
+    pub fn queue(&mut self, words: &[Bytes]) -> Option<Reply> {
+        let database = self.session.multi.queue.as_ref()?.database;
+        // The words share the memory of the connection's buffer.
+        let words: Vec<Bytes> = words.iter().map(|word| Bytes::copy_from_slice(word)).collect();
+        let call = match self.server.parse(&words, database) {
+            Ok(Call::Control(Control::Unwatch)) => Ok(Call::Answered(Reply::OK)),
+            Ok(Call::Control(_) | Call::Session(Session::Quit | Session::Reset)) => return None,
+            call => call,
+        };
+        let queued = self.push(Queued { step: Step { database, words }, call });
+        Some(
+            queued
+                .inspect_err(|_| self.session.multi.fail())
+                .map_or_else(in_pipeline, |()| Reply::status("QUEUED")),
+        )
+    }
+
+    fn push(&mut self, queued: Queued) -> Result<(), Reply> {
+        kvredis::check(&queued.step.words)?;
+        let mut database = queued.step.database;
+        match &queued.call {
+            Ok(
+                Call::Scan(_) | Call::Size | Call::Names(_) | Call::FlushDatabase | Call::FlushAll,
+            ) => {
+                return Err(rejection::unsupported(
+                    "a transaction cannot list or flush a database",
+                ));
+            }
+            Ok(Call::Session(Session::Select(selected))) => {
+                database = require_enabled(self.server, *selected)?
+            }
+            Ok(call) => self.transactions().check(call)?,
+            Err(_) => {}
+        }
+        self.reserve(queued.step.words.iter().map(|word| 128 + word.len()).sum())?;
+        if let Some(queue) = self.session.multi.queue.as_mut().filter(|queue| !queue.has_failed) {
+            queue.commands.push(queued);
+            queue.database = database;
+        }
+        Ok(())
+    }
+
+    fn reserve(&mut self, bytes: usize) -> Result<(), Reply> {
+        let multi = &mut self.session.multi;
+        multi.bytes += bytes;
+        if multi.bytes > BATCH_BYTES_MAX {
+            return Err(Reply::error(format_args!(
+                "the transaction is larger than {BATCH_BYTES_MAX} bytes"
+            )));
+        }
+        multi.memory = multi.memory.take().or_else(|| self.quotas.bodies.take(0));
+        match multi.memory.as_mut().is_some_and(|share| share.grow(bytes)) {
+            true => Ok(()),
+            false => Err(of_refusal(of_body(BodyError::Overloaded))),
+        }
+    }
+
+    /// Executes a command that controls a transaction.
+    pub async fn control(&mut self, control: Control) -> Result<Reply, Reply> {
+        let (multi, database) = (&mut self.session.multi, self.session.database);
+        match (control, multi.is_open()) {
+            (Control::Multi, true) => return Err(Reply::error("MULTI calls can not be nested")),
+            (Control::Watch(_), true) => {
+                return Err(Reply::error("WATCH inside MULTI is not allowed"));
+            }
+            (Control::Exec, false) => return Err(Reply::error("EXEC without MULTI")),
+            (Control::Discard, false) => return Err(Reply::error("DISCARD without MULTI")),
+            (Control::Multi, false) => {
+                multi.queue = Some(Queue { commands: Vec::new(), database, has_failed: false });
+            }
+            (Control::Discard, true) | (Control::Unwatch, _) => *multi = Multi::default(),
+            (Control::Watch(keys), false) => {
+                let watched = self.watch(keys).await;
+                watched.inspect_err(|_| self.session.multi.has_lost_watch = true)?;
+            }
+            (Control::Exec, true) => return self.exec().await,
+        }
+        Ok(Reply::OK)
+    }
+
+    async fn watch(&mut self, keys: Vec<Bytes>) -> Result<(), Reply> {
+        self.transactions().require_level()?;
+        self.keys().require(keys.iter().map(|key| Need::Read(key)))?;
+        for key in keys {
+            if self.session.multi.watched.contains_key(&key) {
+                continue;
+            }
+            if self.session.multi.watched.len() == KEYS_MAX {
+                return Err(Reply::error(format_args!("at most {KEYS_MAX} keys can be watched")));
+            }
+            self.reserve(64 + key.len())?;
+            let head = self.keys().read(key.clone()).await?.as_ref().map(Record::head);
+            self.session.multi.watched.insert(Bytes::copy_from_slice(&key), Condition::still(head));
+        }
+        Ok(())
+    }
+
+    async fn exec(&mut self) -> Result<Reply, Reply> {
+        let Multi { queue, watched, has_lost_watch, memory: _memory, bytes: _ } =
+            mem::take(&mut self.session.multi);
+        let Some(Queue { mut commands, has_failed: false, .. }) = queue else {
+            return Err(Reply::Error(
+                "EXECABORT Transaction discarded because of previous errors.".to_owned(),
+            ));
+        };
+        let transactions = self.transactions();
+        transactions.require_level()?;
+        if has_lost_watch {
+            return Ok(Reply::NullArray);
+        }
+        for Queued { step, call } in &mut commands {
+            if let Ok(parsed) = call
+                && let Err(error) = transactions.resolve(parsed, step).await
+            {
+                *call = Err(error);
+            }
+        }
+        transactions.admit(commands.iter().filter_map(|queued| queued.call.as_ref().ok()))?;
+        let cross_tag = self.server.options.cross_tag;
+        let Plan { parts, slots, .. } =
+            Plan::new(commands, watched.into_iter().collect(), cross_tag)?;
+        let Some(mut replies) = transactions.all(parts).await? else { return Ok(Reply::NullArray) };
+        let mut results = Vec::with_capacity(slots.len());
+        for slot in slots {
+            results.push(match slot.resolve(&mut replies) {
+                Ok(reply) => reply,
+                Err(call) => self.without_keys(call).await.unwrap_or_else(in_pipeline),
+            });
+        }
+        Ok(Reply::Array(results))
+    }
+}

@@ -1,0 +1,144 @@
+//! Sends commands to their leaders as transactions, and manages scripts.
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use kvcore::Level;
+use kvredis::call::ScriptCall;
+use kvredis::multi::CrossTag;
+use kvredis::script::no_script;
+use kvredis::transaction::{Step, Transaction, Verdict};
+use kvredis::{Call, Reply, rejection, strings};
+
+use super::errors::{all_parts, nonsense, of_error, of_refusal};
+use super::keys::{Keys, PARTS_AT_ONCE_MAX};
+use super::serve::RedisServer;
+use crate::frontend::auth::{Caller, Need};
+use crate::rate_limits::Use;
+use crate::replica::sizes::check_key;
+
+/// The transactions of a client.
+#[derive(Clone, Copy)]
+pub struct Transactions<'a> {
+    pub server: &'a RedisServer,
+    pub caller: &'a Caller,
+}
+
+impl Transactions<'_> {
+    /// Checks that all nodes can run transactions.
+    pub fn require_level(self) -> Result<(), Reply> {
+        let level = self.server.frontend.require_level(Level::ELEVENTH, "this command");
+        level.map_err(|it| {
+            rejection::unsupported(format_args!("{}; run `kvctl upgrade finish`", it.detail))
+        })
+    }
+
+    /// Checks the keys that a call names, and the caller's access to them. The leader checks those of scripts.
+    pub fn check(self, call: &Call) -> Result<(), Reply> {
+        let token = self.caller.token();
+        for used in call.uses() {
+            if token.is_some_and(|(_, token)| !used.is_allowed(&token.scopes)) {
+                return Err(Reply::Error(strings::FORBIDDEN.to_owned()));
+            }
+            check_key(used.key).map_err(|error| of_error(&self.server.frontend, error))?;
+        }
+        Ok(())
+    }
+
+    /// Counts the keys of calls against the rate limits.
+    pub fn admit<'c>(self, calls: impl Iterator<Item = &'c Call>) -> Result<(), Reply> {
+        let uses = calls.flat_map(|call| {
+            let of = if call.writes() { Use::Write } else { Use::Read };
+            call.uses().into_iter().map(move |used| (&used.key[..], of))
+        });
+        let admitted = self.server.transactions.admit(&uses.collect::<Vec<_>>());
+        admitted.map_err(|error| of_error(&self.server.frontend, error))
+    }
+
+    /// Caches the script of an `EVAL`, or turns an `EVALSHA` into an `EVAL`, because the leader may not have the script.
+    pub async fn resolve(self, call: &Call, step: &mut Step) -> Result<(), Reply> {
+        let Call::Eval(eval) = call else { return Ok(()) };
+        let scripts = &self.server.transactions;
+        match &eval.script {
+            Ok(script) => scripts.load_script(script).await?,
+            Err(id) => {
+                let script = scripts.find_script(*id).await.ok_or_else(no_script)?;
+                step.words[0] = Bytes::from(if eval.is_read_only { "eval_ro" } else { "eval" });
+                step.words[1] = script.text().clone();
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs one command as a transaction.
+    pub async fn one(self, call: Call, mut step: Step) -> Result<Reply, Reply> {
+        self.require_level()?;
+        self.check(&call)?;
+        if !call.has_one_tag() {
+            return Err(CrossTag::never());
+        }
+        self.resolve(&call, &mut step).await?;
+        self.admit([&call].into_iter())?;
+        let anchor = call.uses().first().map(|used| used.key.clone());
+        let transaction = Transaction { anchor, steps: vec![step], ..Transaction::default() };
+        self.run(transaction).await?.and_then(|mut replies| replies.pop()).ok_or_else(nonsense)
+    }
+
+    /// Runs the parts of a `MULTI` concurrently. Returns the replies of each; none if a watched key has changed.
+    pub async fn all(self, parts: Vec<Transaction>) -> Result<Option<Vec<Vec<Reply>>>, Reply> {
+        let results = stream::iter(parts.into_iter().map(|part| self.run(part)));
+        Ok(all_parts(results.buffered(PARTS_AT_ONCE_MAX).collect().await)?.into_iter().collect())
+    }
+
+    async fn run(self, mut transaction: Transaction) -> Result<Option<Vec<Reply>>, Reply> {
+        let (frontend, service) = (&self.server.frontend, &self.server.transactions);
+        // This rejects a token that is no longer known, which has no scopes either.
+        self.caller.require(Need::Token).map_err(of_refusal)?;
+        transaction.scopes = self.caller.token().map(|(_, token)| token.scopes.clone());
+        let options = Keys::new(frontend, self.caller).options;
+        loop {
+            let unanchored = transaction.anchor.is_none().then(|| transaction.clone());
+            let verdict = service.transact(transaction, options).await;
+            match verdict.map_err(|error| of_error(frontend, error))? {
+                Verdict::Committed(replies) => return Ok(Some(replies)),
+                Verdict::Aborted => return Ok(None),
+                Verdict::Rejected(error) => return Err(error),
+                Verdict::Elsewhere(key) => {
+                    let admitted = service.admit(&[(&key, Use::Write)]);
+                    admitted.map_err(|error| of_error(frontend, error))?;
+                    transaction =
+                        Transaction { anchor: Some(key), ..unanchored.ok_or_else(nonsense)? };
+                }
+            }
+        }
+    }
+
+    /// Executes a subcommand of `SCRIPT`.
+    pub async fn scripts(self, call: ScriptCall) -> Result<Reply, Reply> {
+        /// Each digest that this node does not know costs a request to every node.
+        const DIGESTS_MAX: usize = 100;
+        self.require_level()?;
+        let scripts = &self.server.transactions;
+        match call {
+            ScriptCall::Load(script) => {
+                scripts.load_script(&script).await?;
+                Ok(Reply::text(script.id().to_string()))
+            }
+            ScriptCall::Exists(ids) if ids.len() > DIGESTS_MAX => {
+                Err(Reply::error(format_args!("SCRIPT EXISTS takes at most {DIGESTS_MAX} digests")))
+            }
+            ScriptCall::Exists(ids) => {
+                let find = |id| async move {
+                    let Some(id) = id else { return Reply::flag(false) };
+                    Reply::flag(scripts.find_script(id).await.is_some())
+                };
+                Ok(Reply::Array(futures_util::future::join_all(ids.into_iter().map(find)).await))
+            }
+            ScriptCall::Flush => {
+                // The cache is shared by all clients.
+                self.caller.require(Need::Write(b"")).map_err(of_refusal)?;
+                scripts.flush_scripts().await;
+                Ok(Reply::OK)
+            }
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Runs Redis transactions on a partition's leader, in [rounds](kvredis::transaction).
+//!
+//! Each tag with waiting transactions has one task, which repeats these steps:
+//! 1. run the waiting transactions on a blocking thread;
+//! 2. propose their batch, and after it the plain writes to the tag that have arrived meanwhile;
+//! 3. wait until all of that is applied, then reply, or run the transactions again if a condition has failed.
+//!
+//! Holding plain writes back only keeps them from starving transactions. Safety rests on the batch's conditions.
+
+mod queues;
+
+use std::collections::VecDeque;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kvapi::Consistency;
+use kvcore::Reply;
+use kvcore::partition::{Command, Record, Settled, Write, WriteOutcome, WriteResult};
+use kvredis::Context;
+use kvredis::multi::tag_of;
+use kvredis::transaction::{NotRun, Ran, Round, Transaction, Unreadable, Verdict};
+use placement::PartitionId;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+use tokio::time::timeout_at;
+
+use super::scripts::Lease;
+use super::store::{LocalStore, Written};
+use crate::core_handle::{ReplyTo, refusal_of};
+use crate::observability::rejections;
+use crate::rpc::messages::PeerRefusal;
+use crate::runtime::clock;
+pub(crate) use queues::TransactionQueues;
+use queues::Waiting;
+
+/// A round takes no further transaction after this time, so that a slow script delays few others.
+const ROUND_TIME_MAX: Duration = Duration::from_millis(20);
+
+/// A round that has run, but is not committed yet.
+#[derive(Default)]
+struct Prepared {
+    ran: Vec<(Waiting, Ran)>,
+    batch: Vec<Write>,
+    /// The transactions that are left for the next round.
+    rest: VecDeque<Waiting>,
+}
+
+impl LocalStore {
+    /// Runs a transaction, if this node leads the partition.
+    pub async fn transact(
+        &self,
+        partition: PartitionId,
+        transaction: Transaction,
+        deadline: Instant,
+    ) -> Result<Verdict, PeerRefusal> {
+        let anchor = transaction.anchor.as_ref().ok_or(PeerRefusal::Malformed)?;
+        let placed = self.view.with(|view| view.map(|view| view.ring.partition_of(anchor)));
+        if placed.ok_or(PeerRefusal::NotInitialised)? != partition {
+            return Err(PeerRefusal::Malformed);
+        }
+        if !self.groups.load().of_partition(partition).is_some_and(|group| group.leads_here) {
+            // The core knows which node to name instead.
+            self.confirm(partition, deadline).await?;
+        }
+        let (tag, (reply, verdict)) = (tag_of(anchor), oneshot::channel());
+        if self.transactions.push(&tag, transaction, deadline, reply)? {
+            tokio::spawn(self.clone().drive(partition, tag));
+        }
+        let verdict = timeout_at(deadline.into(), verdict).await;
+        verdict.ok().and_then(Result::ok).unwrap_or(Err(PeerRefusal::OutcomeUnknown))
+    }
+
+    /// Runs a script that declares no keys. It ends with [`Verdict::Elsewhere`] if it uses one.
+    pub async fn transact_without_keys(
+        &self,
+        transaction: Transaction,
+        deadline: Instant,
+    ) -> Option<Verdict> {
+        let mut lease = timeout_at(deadline.into(), self.scripts.lease(true)).await.ok()?;
+        let context = self.context();
+        let run = move || {
+            let mut source = |_: &Bytes| Err(Unreadable);
+            let mut round = Round::new(context, &mut source);
+            let ran = round.run(&transaction, &mut lease);
+            rejections::note_in_scripts(round.rejected());
+            ran.ok().map(|ran| ran.verdict)
+        };
+        tokio::task::spawn_blocking(run).await.ok()?
+    }
+
+    /// Passes an admitted write to the core, now or after the round that its tag is in.
+    pub(super) fn submit(&self, partition: PartitionId, command: Command, reply: ReplyTo) {
+        if let Some((command, reply)) = self.transactions.hold(command, reply) {
+            self.core.write(partition, command, reply);
+        }
+    }
+
+    async fn drive(self, partition: PartitionId, tag: Bytes) {
+        let mut again = VecDeque::new();
+        loop {
+            match self.transactions.next_round(&tag, again) {
+                Ok(waiting) => again = self.round(partition, &tag, waiting).await,
+                Err(held) => return self.release(partition, held),
+            }
+        }
+    }
+
+    /// Runs and commits one round. Returns the transactions that have to run in the next one.
+    async fn round(
+        &self,
+        partition: PartitionId,
+        tag: &Bytes,
+        waiting: VecDeque<Waiting>,
+    ) -> VecDeque<Waiting> {
+        let deadline = waiting.iter().map(|it| it.deadline).max().unwrap_or_else(Instant::now);
+        let lease = self.scripts.lease(waiting.iter().any(|it| it.transaction.has_script())).await;
+        let permit = self.transactions.thread().await;
+        let (store, runtime) = (self.clone(), Handle::current());
+        let prepare = move || {
+            let read = |key: &Bytes| store.read_blocking(&runtime, partition, key, deadline);
+            store.prepare(waiting, lease, read)
+        };
+        let Prepared { ran, batch, mut rest } =
+            tokio::task::spawn_blocking(prepare).await.unwrap_or_default();
+        drop(permit);
+        let committed = self.commit(partition, tag, batch, deadline).await;
+        let has_writer = ran.iter().any(|(_, ran)| ran.has_written);
+        let mut again = VecDeque::new();
+        for (waiting, Ran { verdict, has_written }) in ran {
+            match &committed {
+                Ok(true) => waiting.answer(Ok(verdict)),
+                Err(refusal) if has_written => waiting.answer(Err(refusal.clone())),
+                // Whatever has become of the batch, this transaction has changed nothing.
+                Err(PeerRefusal::OutcomeUnknown) => waiting.answer(Err(PeerRefusal::NotNow)),
+                Err(refusal) if !has_writer => waiting.answer(Err(refusal.clone())),
+                Ok(false) | Err(_) => again.push_back(waiting),
+            }
+        }
+        again.append(&mut rest);
+        again
+    }
+
+    fn prepare(
+        &self,
+        mut rest: VecDeque<Waiting>,
+        mut lease: Lease,
+        read: impl Fn(&Bytes) -> Result<Option<Record>, PeerRefusal>,
+    ) -> Prepared {
+        let failure = std::cell::Cell::new(None);
+        let mut source = |key: &Bytes| {
+            read(key).map_err(|refusal| {
+                failure.set(Some(refusal));
+                Unreadable
+            })
+        };
+        let (mut round, began) = (Round::new(self.context(), &mut source), Instant::now());
+        let mut ran = Vec::with_capacity(rest.len());
+        while let Some(waiting) = rest.pop_front() {
+            match round.run(&waiting.transaction, &mut lease) {
+                Ok(result) => ran.push((waiting, result)),
+                Err(NotRun::Unreadable) => {
+                    waiting.answer(Err(failure.take().unwrap_or(PeerRefusal::NotNow)));
+                }
+                Err(NotRun::Full) => {
+                    rest.push_front(waiting);
+                    break;
+                }
+            }
+            if began.elapsed() >= ROUND_TIME_MAX {
+                break;
+            }
+        }
+        rejections::note_in_scripts(round.rejected());
+        Prepared { ran, batch: round.into_batch(), rest }
+    }
+
+    fn context(&self) -> Context {
+        Context { now_ms: self.clock.unix_ms(clock::now()), value_bytes_max: self.value_bytes_max }
+    }
+
+    /// A linearizable read from a blocking thread.
+    fn read_blocking(
+        &self,
+        runtime: &Handle,
+        partition: PartitionId,
+        key: &Bytes,
+        deadline: Instant,
+    ) -> Result<Option<Record>, PeerRefusal> {
+        let how = Consistency::Linearizable;
+        let stored = self.read_quickly(partition, key, how).unwrap_or_else(|| {
+            // Unlike `block_on`, a task does not panic if the runtime stops.
+            let (store, key, (sender, receiver)) = (self.clone(), key.clone(), mpsc::channel());
+            runtime.spawn(
+                async move { sender.send(store.read(partition, &key, how, deadline).await) },
+            );
+            receiver.recv().unwrap_or(Err(PeerRefusal::ShuttingDown))
+        });
+        let record = match stored {
+            // The read has waited for a tick of the partition's clock. The transaction has changed nothing.
+            Err(PeerRefusal::OutcomeUnknown) => return Err(PeerRefusal::NotNow),
+            stored => stored?.record.map(Record::decode).transpose(),
+        };
+        record.map_err(|error| PeerRefusal::Storage { reason: error.to_string() })
+    }
+
+    /// Applies a round's batch, and then the plain writes that were held. Returns false if a condition has failed.
+    async fn commit(
+        &self,
+        partition: PartitionId,
+        tag: &Bytes,
+        batch: Vec<Write>,
+        deadline: Instant,
+    ) -> Result<bool, PeerRefusal> {
+        let proposed = match batch.is_empty() {
+            true => None,
+            false => {
+                let command = Command::Batch(batch);
+                Some(self.admit(partition, &command, deadline).await.map(|reservation| {
+                    let (reply, answer) = ReplyTo::task(Some(reservation));
+                    self.core.write(partition, command, reply);
+                    answer
+                }))
+            }
+        };
+        let held = self.transactions.take_held(tag);
+        if !held.is_empty() {
+            self.release(partition, held);
+            // The next round must see these writes. If the tick fails, that round's conditions may fail too.
+            let _ = self.tick(partition, deadline).await;
+        }
+        let Some(answer) = proposed.transpose()? else { return Ok(true) };
+        let outcome = match self.outcome(answer, deadline).await? {
+            (Reply::Written(outcome), spent) => Written::of(outcome, spent)?.outcome,
+            (reply, _) => return Err(refusal_of(reply, self.view.epoch())),
+        };
+        match outcome {
+            WriteOutcome::Settled { settled: Settled::All(_), .. } => Ok(true),
+            WriteOutcome::Settled {
+                settled: Settled::None { result: WriteResult::ConditionFailed(_), .. },
+                ..
+            } => Ok(false),
+            _ => Err(PeerRefusal::OutcomeUnknown),
+        }
+    }
+
+    fn release(&self, partition: PartitionId, held: Vec<(Command, ReplyTo)>) {
+        for (command, reply) in held {
+            self.core.write(partition, command, reply);
+        }
+    }
+}

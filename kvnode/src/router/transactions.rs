@@ -1,0 +1,97 @@
+//! Sends transactions to their leaders, and finds scripts in the caches of other nodes.
+
+use std::time::Instant;
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use kvcore::GroupId;
+use kvcore::cluster::Health;
+use kvredis::script::{Script, ScriptId};
+use kvredis::transaction::{Transaction, Verdict};
+use placement::PartitionId;
+
+use super::request::Request;
+use super::route::ATTEMPT;
+use super::{RequestOptions, Router};
+use crate::replica::sizes::check_key;
+use crate::replica::store::LocalStore;
+use crate::rpc::error::RequestError;
+use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+
+#[derive(Clone, Debug)]
+struct Transact {
+    partition: PartitionId,
+    transaction: Box<Transaction>,
+}
+
+impl Request for Transact {
+    type Answer = Verdict;
+
+    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Verdict, PeerRefusal> {
+        store.transact(self.partition, *self.transaction, deadline).await
+    }
+
+    fn to_peer(self) -> PeerRequest {
+        let Self { partition, transaction } = self;
+        PeerRequest::Transact { partition, transaction }
+    }
+
+    fn answer(answer: PeerAnswer) -> Result<Verdict, PeerRefusal> {
+        match answer {
+            PeerAnswer::Transacted(verdict) => Ok(verdict),
+            other => Err(other.into_refusal()),
+        }
+    }
+}
+
+impl Router {
+    /// Runs a transaction on the leader of its tag's partition, or here if it has no anchor.
+    pub(crate) async fn transact(
+        &self,
+        transaction: Transaction,
+        options: RequestOptions,
+    ) -> Result<Verdict, RequestError> {
+        let Some(anchor) = &transaction.anchor else {
+            let verdict = self.store.transact_without_keys(transaction, options.deadline).await;
+            return verdict.ok_or(RequestError::Overloaded);
+        };
+        check_key(anchor)?;
+        let partition = self.partition_of(anchor)?;
+        let request = Transact { partition, transaction: Box::new(transaction) };
+        Ok(self.route(GroupId::of_partition(partition), request, options).await?.0)
+    }
+
+    /// The script with a digest, if this node or another one has it cached.
+    pub(crate) async fn find_script(&self, id: ScriptId) -> Option<Script> {
+        if let Some(script) = self.store.scripts.get(id) {
+            return Some(script);
+        }
+        let mut answers = self.ask_all(&PeerRequest::FindScript(id));
+        while let Some(answer) = answers.next().await {
+            if let Some(PeerAnswer::Script(Some(text))) = answer
+                && let Some(script) = Script::parse(text).ok().filter(|script| script.id() == id)
+            {
+                self.store.scripts.insert(&script);
+                return Some(script);
+            }
+        }
+        None
+    }
+
+    /// Empties the script caches of all nodes that respond.
+    pub(crate) async fn flush_scripts(&self) {
+        self.ask_all(&PeerRequest::FlushScripts).count().await;
+        self.store.scripts.flush();
+    }
+
+    /// Sends a request to all other nodes that are up.
+    fn ask_all(
+        &self,
+        request: &PeerRequest,
+    ) -> FuturesUnordered<impl Future<Output = Option<PeerAnswer>> + use<'_>> {
+        let (view, deadline) = (self.view(), Instant::now() + self.node.view().scaled(ATTEMPT));
+        let nodes = view.iter().flat_map(|view| &view.state.nodes);
+        let others = nodes.filter(|(id, node)| **id != self.node.id() && node.health == Health::Up);
+        let ask = |id, request| async move { self.peers.call(id, request, deadline).await.ok() };
+        others.map(|(id, _)| ask(*id, request.clone())).collect()
+    }
+}

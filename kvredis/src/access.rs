@@ -1,0 +1,28 @@
+//! The access that a command needs to its keys.
+
+use bytes::Bytes;
+use kvcore::cluster::Scopes;
+
+/// How a call uses a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyUse<'a> {
+    /// The stored key.
+    pub key: &'a Bytes,
+    /// Whether the caller needs read access. A script's key needs either kind, and each of its commands is checked.
+    pub reads: bool,
+    /// Whether the caller needs write access.
+    pub writes: bool,
+}
+
+impl KeyUse<'_> {
+    /// Whether a token with these scopes allows it.
+    #[must_use]
+    pub fn is_allowed(&self, scopes: &Scopes) -> bool {
+        match (self.reads, self.writes) {
+            (false, false) => scopes.may_read(self.key) || scopes.may_write(self.key),
+            (reads, writes) => {
+                (!reads || scopes.may_read(self.key)) && (!writes || scopes.may_write(self.key))
+            }
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! `MULTI`: queues the commands of a connection, and divides them by tag when `EXEC` arrives.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use kvcore::partition::Condition;
+use placement::key_tag;
+
+use crate::call::{Call, Combine};
+use crate::reply::Reply;
+use crate::strings;
+use crate::transaction::{Step, Transaction};
+
+/// What happens to `MSET`, or `MULTI` without `WATCH`, if the keys have different tags.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CrossTag {
+    /// It fails with `CROSSSLOT`.
+    #[default]
+    Reject,
+    /// The part for each tag is atomic, and the parts run concurrently.
+    Split,
+}
+
+impl CrossTag {
+    /// The error for keys that must share a tag whatever the setting.
+    #[must_use]
+    pub fn never() -> Reply {
+        Reply::Error(strings::CROSS_SLOT.to_owned())
+    }
+
+    /// Checks that the setting allows a split.
+    ///
+    /// # Errors
+    /// `CROSSSLOT`, with the name of the setting.
+    pub fn require_split(self) -> Result<(), Reply> {
+        match self {
+            Self::Split => Ok(()),
+            Self::Reject => Err(Reply::Error(format!(
+                "{}: give the keys the same {{tag}}, or start the node with --redis-cross-tag split",
+                strings::CROSS_SLOT
+            ))),
+        }
+    }
+}
+
+/// What keys have in common if they are in one partition.
+#[must_use]
+pub fn tag_of(key: &Bytes) -> Bytes {
+    key_tag(key).map_or_else(|| key.clone(), |tag| key.slice_ref(tag))
+}
+
+/// A command between `MULTI` and `EXEC`.
+#[derive(Debug)]
+pub struct Queued {
+    /// The request.
+    pub step: Step,
+    /// The parsed request, or its error. As in Redis, an invalid argument fails only its own command.
+    pub call: Result<Call, Reply>,
+}
+
+/// How the reply to a queued command comes about.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Slot {
+    /// It is known.
+    Ready(Reply),
+    /// The connection executes the command after the transaction, because it uses no keys.
+    Local(Call),
+    /// It is the reply to a step: the index of the part, and the index of the step in it.
+    Step(usize, usize),
+    /// It combines the replies to several steps. Without a [`Combine`], it is the first error or `OK`.
+    Steps(Vec<(usize, usize)>, Option<Combine>),
+}
+
+/// The commands of a `MULTI`, divided by tag.
+#[derive(Debug, Default)]
+pub struct Plan {
+    /// One transaction for each tag.
+    pub parts: Vec<Transaction>,
+    /// One slot for each queued command.
+    pub slots: Vec<Slot>,
+    tags: BTreeMap<Bytes, usize>,
+}
+
+impl Plan {
+    /// Divides queued commands. The steps of each part keep their order.
+    ///
+    /// # Errors
+    /// `CROSSSLOT`, if there are several tags and they cannot be split.
+    pub fn new(
+        queued: Vec<Queued>,
+        watched: Vec<(Bytes, Condition)>,
+        cross_tag: CrossTag,
+    ) -> Result<Self, Reply> {
+        let mut plan = Self::default();
+        let mut is_indivisible = !watched.is_empty();
+        for (key, condition) in watched {
+            let part = plan.part_of(&key);
+            plan.parts[part].watched.push((key, condition));
+        }
+        // A script without declared keys can use any key, so it must run in order with all other commands.
+        let any_key =
+            queued.iter().find_map(|it| Some(it.call.as_ref().ok()?.uses().first()?.key.clone()));
+        for Queued { step, call } in queued {
+            let slot = match call {
+                Err(reply) | Ok(Call::Answered(reply)) => Slot::Ready(reply),
+                Ok(Call::Eval(eval)) if eval.keys.is_empty() => {
+                    is_indivisible = true;
+                    let (part, index) = plan.add(any_key.as_ref(), step);
+                    Slot::Step(part, index)
+                }
+                Ok(call) => plan.place(step, call)?,
+            };
+            plan.slots.push(slot);
+        }
+        match plan.parts.len() {
+            0 | 1 => Ok(plan),
+            _ if is_indivisible => Err(CrossTag::never()),
+            _ => cross_tag.require_split().map(|()| plan),
+        }
+    }
+
+    fn place(&mut self, step: Step, call: Call) -> Result<Slot, Reply> {
+        let Some(first) = call.uses().first().map(|used| used.key.clone()) else {
+            return Ok(Slot::Local(call));
+        };
+        let (words_per_key, combine) = match &call {
+            call if call.has_one_tag() => {
+                let (part, index) = self.add(Some(&first), step);
+                return Ok(Slot::Step(part, index));
+            }
+            Call::Keys(_, combine) => (1, Some(*combine)),
+            Call::Together(together) if !together.only_new => (2, None),
+            _ => return Err(CrossTag::never()),
+        };
+        let Step { database, words } = step;
+        let pieces = words[1..].chunks(words_per_key).map(|piece| {
+            let words = [&words[..1], piece].concat();
+            self.add(Some(&database.stored(&piece[0])), Step { database, words })
+        });
+        Ok(Slot::Steps(pieces.collect(), combine))
+    }
+
+    fn add(&mut self, key: Option<&Bytes>, step: Step) -> (usize, usize) {
+        if key.is_none() && self.parts.is_empty() {
+            self.parts.push(Transaction::default());
+        }
+        let part = key.map_or(0, |key| self.part_of(key));
+        self.parts[part].steps.push(step);
+        (part, self.parts[part].steps.len() - 1)
+    }
+
+    fn part_of(&mut self, key: &Bytes) -> usize {
+        *self.tags.entry(tag_of(key)).or_insert_with(|| {
+            self.parts.push(Transaction { anchor: Some(key.clone()), ..Transaction::default() });
+            self.parts.len() - 1
+        })
+    }
+}
+
+impl Slot {
+    /// The reply, taken from the replies of each part.
+    ///
+    /// # Errors
+    /// The call, if the connection must execute it.
+    pub fn resolve(self, replies: &mut [Vec<Reply>]) -> Result<Reply, Call> {
+        let mut take = |(part, index): (usize, usize)| {
+            let reply = replies.get_mut(part).and_then(|replies| replies.get_mut(index));
+            reply.map_or_else(
+                || Reply::error("the reply is missing"),
+                |it| std::mem::replace(it, Reply::Null),
+            )
+        };
+        Ok(match self {
+            Self::Ready(reply) => reply,
+            Self::Local(call) => return Err(call),
+            Self::Step(part, index) => take((part, index)),
+            Self::Steps(steps, None) => {
+                steps.into_iter().map(take).find(Reply::is_error).unwrap_or(Reply::OK)
+            }
+            Self::Steps(steps, Some(combine)) => {
+                let items = steps.into_iter().map(take).flat_map(|reply| match reply {
+                    Reply::Array(items) => items,
+                    reply => vec![reply],
+                });
+                combine.replies(items.collect())
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

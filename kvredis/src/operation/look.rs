@@ -1,0 +1,79 @@
+//! Commands that only read a string, or the type or expiry of a key.
+
+use bytes::Bytes;
+use kvcore::partition::Record;
+
+use super::wrong_type;
+use crate::hash::{self, is_hash};
+use crate::reply::Reply;
+
+/// What a look at a value tells.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Look {
+    /// The value.
+    Value,
+    /// The value, or null if it is no string.
+    ValueIfString,
+    /// The bytes between two places, both included; from the end where negative.
+    Range(i64, i64),
+    /// Its length.
+    Length,
+    /// 1 if there is one.
+    Exists,
+    /// `string`, `hash` or `none`.
+    Type,
+    /// When it expires.
+    Expiry {
+        /// In unix time, not from now on.
+        is_absolute: bool,
+        /// In milliseconds, not seconds.
+        in_millis: bool,
+    },
+}
+
+impl Look {
+    pub(super) fn answer(self, record: Option<&Record>, now_ms: u64) -> Reply {
+        let Some(record) = record else {
+            return match self {
+                Self::Value | Self::ValueIfString => Reply::Null,
+                Self::Range(_, _) => Reply::Bulk(Bytes::new()),
+                Self::Length | Self::Exists => Reply::Number(0),
+                Self::Type => Reply::status("none"),
+                Self::Expiry { .. } => Reply::Number(-2),
+            };
+        };
+        match self {
+            Self::Value | Self::Range(_, _) | Self::Length if is_hash(record) => wrong_type(),
+            Self::ValueIfString if is_hash(record) => Reply::Null,
+            Self::Value | Self::ValueIfString => Reply::Bulk(record.value.clone()),
+            Self::Range(first, last) => Reply::Bulk(range(&record.value, first, last)),
+            Self::Length => Reply::count(record.value.len()),
+            Self::Exists => Reply::Number(1),
+            Self::Type => Reply::status(hash::type_of(record)),
+            Self::Expiry { is_absolute, in_millis } => match record.expires_at_ms {
+                None => Reply::Number(-1),
+                Some(at_ms) => {
+                    let since_ms = if is_absolute { 0 } else { now_ms };
+                    let millis = at_ms.saturating_sub(since_ms);
+                    let number = if in_millis { millis } else { millis.saturating_add(500) / 1000 };
+                    Reply::Number(i64::try_from(number).unwrap_or(i64::MAX))
+                }
+            },
+        }
+    }
+}
+
+/// The part of a value between two places, both included.
+fn range(value: &Bytes, first: i64, last: i64) -> Bytes {
+    let length = i64::try_from(value.len()).expect("it is in memory");
+    if first < 0 && last < 0 && first > last {
+        return Bytes::new();
+    }
+    let place = |at: i64| if at < 0 { at.saturating_add(length).max(0) } else { at };
+    let (first, last) = (place(first), place(last).min(length - 1));
+    if length == 0 || first > last {
+        return Bytes::new();
+    }
+    let place = |at: i64| usize::try_from(at).expect("it lies within the value");
+    value.slice(place(first)..=place(last))
+}

@@ -1,0 +1,54 @@
+//! Names for the commands that a node rejects as unsupported. Libraries often hide such errors, so nodes count them.
+
+use bytes::Bytes;
+
+use crate::reply::Reply;
+use crate::table::name_of;
+
+/// Commands of Redis that ringkv does not have. Other names are counted together, because a client can send any text.
+const UNSUPPORTED: &str = "acl asking bgrewriteaof bgsave bitcount bitfield bitop bitpos blmove \
+    blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin debug dump fcall fcall_ro function geoadd \
+    geodist geopos georadius geosearch getbit hexpire hpexpire httl lastsave latency lcs lindex \
+    linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem lset ltrim memory migrate module \
+    monitor move object pfadd pfcount pfmerge psubscribe publish pubsub punsubscribe randomkey \
+    readwrite replicaof restore role rpop rpoplpush rpush rpushx sadd save scard sdiff sentinel \
+    setbit shutdown sinter sismember slowlog smembers smismember smove sort spop spublish \
+    srandmember srem sscan ssubscribe subscribe sunion swapdb unsubscribe wait xack xadd xautoclaim \
+    xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xtrim zadd zcard zcount \
+    zincrby zinterstore zpopmax zpopmin zrange zrangebylex zrangebyscore zrank zrem zremrangebyrank \
+    zremrangebyscore zrevrange zrevrangebyscore zrevrank zscan zscore zunionstore";
+
+/// The name under which a request is counted: one from a fixed set.
+#[must_use]
+pub fn name(request: &[Bytes]) -> &'static str {
+    let word = request.first().map_or(&[][..], |word| word);
+    let unsupported = || UNSUPPORTED.split(' ').find(|it| it.as_bytes().eq_ignore_ascii_case(word));
+    name_of(word).or_else(unsupported).unwrap_or("other")
+}
+
+/// Why a command that works on Redis does not work here, without any text of the client; none for other replies.
+#[must_use]
+pub fn reason(reply: &Reply) -> Option<&str> {
+    let Reply::Error(text) = reply else { return None };
+    let with_arguments = ["ERR unknown command", "ERR unknown subcommand"];
+    let is_fixed =
+        ["CROSSSLOT", "ERR not supported", "ERR DB index"].iter().any(|it| text.starts_with(it));
+    with_arguments.into_iter().find(|start| text.starts_with(start)).or(is_fixed.then_some(text))
+}
+
+/// The error for a command that cannot be used in this way, or with the current settings.
+#[must_use]
+pub fn unsupported(reason: impl std::fmt::Display) -> Reply {
+    Reply::error(format_args!("not supported: {reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_is_never_the_text_of_a_client() {
+        let names = ["LPUSH", "MSET", "hunter2", ""].map(|word| name(&[word.into()]));
+        assert_eq!(names, ["lpush", "mset", "other", "other"]);
+    }
+}

@@ -1,0 +1,105 @@
+//! Commands that list, rename, copy and flush keys.
+
+use bytes::Bytes;
+
+use super::{Arguments, number, syntax};
+use crate::call::{Call, Scan, Transfer};
+use crate::reply::Reply;
+
+type Parsed = Result<Call, Reply>;
+
+/// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
+pub(super) fn scan(arguments: &Arguments<'_>) -> Parsed {
+    scan_options(&arguments.words[1..]).map(Call::Scan)
+}
+
+/// Parses a cursor and the options after it.
+pub(super) fn scan_options(words: &[Bytes]) -> Result<Scan, Reply> {
+    /// More than in Redis, where a page costs no way to other nodes.
+    const COUNT_DEFAULT: u32 = 100;
+    let cursor = std::str::from_utf8(&words[0]).ok().and_then(|text| text.parse().ok());
+    let cursor = cursor.ok_or_else(|| Reply::error("invalid cursor"))?;
+    let mut scan = Scan { cursor, pattern: None, count: COUNT_DEFAULT, kind: None };
+    for option in words[1..].chunks(2) {
+        let [word, operand] = option else { return syntax() };
+        match &word.to_ascii_lowercase()[..] {
+            b"match" => scan.pattern = Some(pattern(operand)?).filter(|pattern| pattern != "*"),
+            b"count" => match number(operand)? {
+                ..1 => return syntax(),
+                count => scan.count = u32::try_from(count).unwrap_or(u32::MAX),
+            },
+            b"type" => scan.kind = Some(operand.to_ascii_lowercase().into()),
+            _ => return syntax(),
+        }
+    }
+    Ok(scan)
+}
+
+fn pattern(word: &Bytes) -> Result<Bytes, Reply> {
+    const BYTES_MAX: usize = 1024;
+    match word.len() {
+        ..=BYTES_MAX => Ok(word.clone()),
+        _ => Err(Reply::error(format_args!("pattern is too long: the limit is {BYTES_MAX} bytes"))),
+    }
+}
+
+pub(super) fn keys(arguments: &Arguments<'_>) -> Parsed {
+    pattern(&arguments.words[1]).map(Call::Names)
+}
+
+pub(super) fn dbsize(_: &Arguments<'_>) -> Parsed {
+    Ok(Call::Size)
+}
+
+pub(super) fn flushdb(arguments: &Arguments<'_>) -> Parsed {
+    flush_mode(&arguments.words[1..]).map(|()| Call::FlushDatabase)
+}
+
+pub(super) fn flushall(arguments: &Arguments<'_>) -> Parsed {
+    flush_mode(&arguments.words[1..]).map(|()| Call::FlushAll)
+}
+
+/// Accepts `SYNC` and `ASYNC`. The reply waits for the flush with both.
+pub(super) fn flush_mode(words: &[Bytes]) -> Result<(), Reply> {
+    match words {
+        [] => Ok(()),
+        [mode] if matches!(&mode.to_ascii_lowercase()[..], b"sync" | b"async") => Ok(()),
+        _ => syntax(),
+    }
+}
+
+fn transfer(arguments: &Arguments<'_>, is_rename: bool, replaces: bool) -> Parsed {
+    let (from, to) = (arguments.key(), arguments.stored(&arguments.words[2]));
+    Ok(Call::Transfer(Transfer { from, to, is_rename, replaces }))
+}
+
+pub(super) fn rename(arguments: &Arguments<'_>) -> Parsed {
+    transfer(arguments, true, true)
+}
+
+pub(super) fn renamenx(arguments: &Arguments<'_>) -> Parsed {
+    transfer(arguments, true, false)
+}
+
+/// `COPY source destination [DB database] [REPLACE]`
+pub(super) fn copy(arguments: &Arguments<'_>) -> Parsed {
+    let (mut options, mut replaces) = (arguments.words[3..].iter(), false);
+    while let Some(option) = options.next() {
+        match &option.to_ascii_lowercase()[..] {
+            b"replace" => replaces = true,
+            b"db" => {
+                let Some(database) = options.next() else { return syntax() };
+                if number(database)? != i64::from(arguments.origin.database.number()) {
+                    return Err(Reply::error(
+                        "Copying to another database is not allowed in cluster mode",
+                    ));
+                }
+            }
+            _ => return syntax(),
+        }
+    }
+    if arguments.words[1] == arguments.words[2] {
+        return Err(Reply::error("source and destination objects are the same"));
+    }
+    transfer(arguments, false, replaces)
+}

@@ -1,0 +1,62 @@
+//! Commands on transactions and scripts.
+
+use super::Arguments;
+use super::keyspace::flush_mode;
+use super::session::subcommand;
+use crate::call::{Call, Control, Eval, ScriptCall};
+use crate::reply::Reply;
+use crate::script::{Script, ScriptId, no_script};
+
+type Parsed = Result<Call, Reply>;
+
+pub(super) fn multi(_: &Arguments<'_>) -> Parsed {
+    Ok(Call::Control(Control::Multi))
+}
+
+pub(super) fn exec(_: &Arguments<'_>) -> Parsed {
+    Ok(Call::Control(Control::Exec))
+}
+
+pub(super) fn discard(_: &Arguments<'_>) -> Parsed {
+    Ok(Call::Control(Control::Discard))
+}
+
+pub(super) fn unwatch(_: &Arguments<'_>) -> Parsed {
+    Ok(Call::Control(Control::Unwatch))
+}
+
+pub(super) fn watch(arguments: &Arguments<'_>) -> Parsed {
+    let keys = arguments.words[1..].iter().map(|key| arguments.stored(key));
+    Ok(Call::Control(Control::Watch(keys.collect())))
+}
+
+/// `EVAL script count [key ...] [argument ...]`, and its three other forms.
+pub(super) fn eval(arguments: &Arguments<'_>) -> Parsed {
+    let count = usize::try_from(arguments.number(2)?)
+        .map_err(|_| Reply::error("Number of keys can't be negative"))?;
+    let (names, rest) = arguments.words[3..]
+        .split_at_checked(count)
+        .ok_or_else(|| Reply::error("Number of keys can't be greater than number of args"))?;
+    let script = match arguments.name.starts_with("evalsha") {
+        true => Err(ScriptId::parse(&arguments.words[1]).ok_or_else(no_script)?),
+        false => Ok(Script::parse(arguments.word(1))?),
+    };
+    Ok(Call::Eval(Eval {
+        is_read_only: arguments.name.ends_with("_ro"),
+        script,
+        names: names.to_vec(),
+        keys: names.iter().map(|name| arguments.stored(name)).collect(),
+        arguments: rest.to_vec(),
+    }))
+}
+
+pub(super) fn script(arguments: &Arguments<'_>) -> Parsed {
+    let known = [("load", 3), ("exists", -3), ("flush", -2), ("kill", 2)];
+    Ok(Call::Scripts(match subcommand(arguments, &known)? {
+        ("load", words) => ScriptCall::Load(Script::parse(words[0].clone())?),
+        ("exists", ids) => ScriptCall::Exists(ids.iter().map(|id| ScriptId::parse(id)).collect()),
+        ("flush", mode) => flush_mode(mode).map(|()| ScriptCall::Flush)?,
+        // Limits end every script.
+        _ => return Err(Reply::Error("NOTBUSY No scripts in execution right now.".to_owned())),
+    }))
+}

@@ -1,0 +1,213 @@
+//! Optimistic transactions on the keys of one tag.
+//!
+//! A partition's leader runs the waiting transactions of a tag as a [`Round`]: one after another, on one private copy of
+//! the keys that they read. The round's writes are one atomic batch, on the condition that no key has changed since it
+//! was read.
+//!
+//! Invariants:
+//! - no [`Verdict`] may reach a client before the round's batch has been applied, if the round has one;
+//! - if a condition of the batch fails, nothing has happened, and the transactions can run again;
+//! - a transaction that exceeds a limit leaves nothing in the round.
+
+mod commands;
+mod workspace;
+
+use bytes::Bytes;
+use kvcore::cluster::Scopes;
+use kvcore::partition::{Condition, Write};
+use serde::{Deserialize, Serialize};
+
+use crate::database::Database;
+use crate::operation::Context;
+use crate::reply::{REPLY_BYTES_MAX, Reply};
+use crate::script::Interpreter;
+use crate::table::{Origin, parse};
+use commands::Executor;
+use workspace::Workspace;
+pub use workspace::{KEYS_MAX, Source, Unreadable};
+
+/// Commands that take effect together.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Transaction {
+    /// A stored key with the tag that all keys must share; none for a script that declares no keys.
+    pub anchor: Option<Bytes>,
+    /// The commands.
+    pub steps: Vec<Step>,
+    /// Stored keys as `WATCH` has seen them.
+    pub watched: Vec<(Bytes, Condition)>,
+    /// What the client's token allows; none if everything is allowed.
+    pub scopes: Option<Scopes>,
+}
+
+/// A command as the client has sent it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Step {
+    /// The database that was selected.
+    pub database: Database,
+    /// The name and the arguments.
+    pub words: Vec<Bytes>,
+}
+
+/// The result of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Verdict {
+    /// It took effect, with one reply for each step.
+    Committed(Vec<Reply>),
+    /// A watched key has changed.
+    Aborted,
+    /// It changed nothing, because of this error.
+    Rejected(Reply),
+    /// It has no anchor and needs this key. Run it again with the key as its anchor.
+    Elsewhere(Bytes),
+}
+
+impl Transaction {
+    /// Bytes that it takes in a request, roughly.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        let scopes = self.scopes.iter().flat_map(|it| it.read.iter().chain(&it.write));
+        let watched = self.watched.iter().map(|(key, _)| key);
+        let words = self.steps.iter().flat_map(|step| &step.words);
+        words.chain(watched).chain(scopes).chain(&self.anchor).map(|word| 32 + word.len()).sum()
+    }
+
+    /// Whether it runs a script.
+    #[must_use]
+    pub fn has_script(&self) -> bool {
+        let names = self.steps.iter().filter_map(|step| step.words.first()?.get(..4));
+        names.into_iter().any(|name| name.eq_ignore_ascii_case(b"eval"))
+    }
+}
+
+impl Verdict {
+    /// Bytes that it takes in a response, roughly.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Committed(replies) => replies.iter().map(|reply| 16 + reply.value_bytes()).sum(),
+            Self::Aborted => 0,
+            Self::Rejected(reply) => reply.value_bytes(),
+            Self::Elsewhere(key) => key.len(),
+        }
+    }
+}
+
+/// What has become of a transaction in a round.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Ran {
+    /// Its verdict, if the round commits.
+    pub verdict: Verdict,
+    /// Whether some of the round's writes come from it.
+    pub has_written: bool,
+}
+
+/// Why a transaction did not run in a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotRun {
+    /// The round is full. The transaction can run in the next one.
+    Full,
+    /// The source could not read a key.
+    Unreadable,
+}
+
+/// Why a transaction stops, and its writes are discarded.
+#[derive(Debug)]
+enum Stop {
+    /// The round exceeds a limit. This is the error if the transaction is alone in it.
+    Full(Reply),
+    Rejected(Reply),
+    Elsewhere(Bytes),
+    Unreadable,
+}
+
+/// Transactions that share a private copy and a batch.
+pub struct Round<'a> {
+    workspace: Workspace<'a>,
+    reply_bytes: usize,
+    rejected: Vec<&'static str>,
+}
+
+impl<'a> Round<'a> {
+    /// An empty round. Each read of `source` must be linearizable.
+    pub fn new(context: Context, source: &'a mut Source<'a>) -> Self {
+        Self { workspace: Workspace::new(context, source), reply_bytes: 0, rejected: Vec::new() }
+    }
+
+    /// Runs a transaction after those that have run so far.
+    ///
+    /// # Errors
+    /// [`NotRun`]; the round is then as it was before.
+    pub fn run(
+        &mut self,
+        transaction: &Transaction,
+        interpreter: &mut dyn Interpreter,
+    ) -> Result<Ran, NotRun> {
+        if self.reply_bytes > REPLY_BYTES_MAX {
+            return Err(NotRun::Full);
+        }
+        let is_alone = self.workspace.is_empty();
+        let stop = match self.execute(transaction, interpreter) {
+            Ok(verdict) => {
+                self.reply_bytes += verdict.size();
+                return Ok(Ran { verdict, has_written: self.workspace.keep() });
+            }
+            Err(stop) => stop,
+        };
+        self.workspace.roll_back();
+        let verdict = match stop {
+            Stop::Full(_) if !is_alone => return Err(NotRun::Full),
+            Stop::Unreadable => return Err(NotRun::Unreadable),
+            Stop::Full(error) | Stop::Rejected(error) => Verdict::Rejected(error),
+            Stop::Elsewhere(key) => Verdict::Elsewhere(key),
+        };
+        Ok(Ran { verdict, has_written: false })
+    }
+
+    fn execute(
+        &mut self,
+        transaction: &Transaction,
+        interpreter: &mut dyn Interpreter,
+    ) -> Result<Verdict, Stop> {
+        let origin = |database| Origin { now_ms: self.workspace.context().now_ms, database };
+        let steps = transaction.steps.iter();
+        let calls: Vec<_> =
+            steps.map(|it| (parse(&it.words, origin(it.database)), it.database)).collect();
+        let (workspace, rejected) = (&mut self.workspace, &mut self.rejected);
+        let mut executor = Executor { workspace, transaction, rejected };
+        for (key, condition) in &transaction.watched {
+            executor.require_tag(key)?;
+            if !executor.workspace.is_unchanged(key, *condition)? {
+                return Ok(Verdict::Aborted);
+            }
+        }
+        let (mut replies, mut bytes) = (Vec::with_capacity(calls.len()), 0);
+        for (call, database) in calls {
+            let reply = match call {
+                Ok(call) => executor.step(call, database, interpreter)?,
+                Err(error) => error,
+            };
+            bytes += reply.value_bytes();
+            if bytes > REPLY_BYTES_MAX {
+                return Err(Stop::Rejected(Reply::too_large()));
+            }
+            replies.push(reply);
+        }
+        executor.workspace.check_size()?;
+        Ok(Verdict::Committed(replies))
+    }
+
+    /// The names of the unsupported commands that scripts have called.
+    #[must_use]
+    pub fn rejected(&self) -> &[&'static str] {
+        &self.rejected
+    }
+
+    /// The batch that validates the round's reads and applies its writes. It is empty if the round is already valid.
+    #[must_use]
+    pub fn into_batch(self) -> Vec<Write> {
+        self.workspace.into_batch()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,188 @@
+//! Executes the commands of a transaction, and the commands that its scripts call.
+
+use bytes::Bytes;
+use kvcore::partition::{Action, Condition, Lifetime, Limits, Write};
+use placement::share_tag;
+
+use super::workspace::Workspace;
+use super::{Stop, Transaction};
+use crate::call::{Call, Combine, Eval, Transfer};
+use crate::database::Database;
+use crate::hash::is_hash;
+use crate::operation::{Effect, Event, Operation, wrong_type};
+use crate::reply::Reply;
+use crate::script::{Halt, Interpreter, no_script};
+use crate::table::{Origin, look_up, name_of, parse};
+use crate::{rejection, strings};
+
+pub(super) struct Executor<'e, 'a> {
+    pub workspace: &'e mut Workspace<'a>,
+    pub transaction: &'e Transaction,
+    pub rejected: &'e mut Vec<&'static str>,
+}
+
+impl Executor<'_, '_> {
+    pub fn step(
+        &mut self,
+        call: Call,
+        database: Database,
+        interpreter: &mut dyn Interpreter,
+    ) -> Result<Reply, Stop> {
+        match call {
+            Call::Eval(eval) => self.eval(&eval, database, interpreter),
+            call => self.command(call),
+        }
+    }
+
+    pub fn require_tag(&self, key: &Bytes) -> Result<(), Stop> {
+        match &self.transaction.anchor {
+            None => Err(Stop::Elsewhere(key.clone())),
+            Some(anchor) if share_tag(anchor, key) => Ok(()),
+            Some(_) => Err(Stop::Rejected(Reply::Error(format!(
+                "{}: all keys that a script uses need the same {{tag}}; nothing was changed",
+                strings::CROSS_SLOT
+            )))),
+        }
+    }
+
+    fn eval(
+        &mut self,
+        eval: &Eval,
+        database: Database,
+        interpreter: &mut dyn Interpreter,
+    ) -> Result<Reply, Stop> {
+        let Ok(script) = &eval.script else { return Ok(no_script()) };
+        let is_read_only = eval.is_read_only || script.is_read_only();
+        let origin = Origin { now_ms: self.workspace.context().now_ms, database };
+        let mut stop = None;
+        let mut host = |words: &[Bytes]| {
+            self.called_by_script(words, origin, is_read_only).map_err(|cause| {
+                stop = Some(cause);
+                Halt(Reply::Null)
+            })
+        };
+        let reply = interpreter.run(script, &eval.names, &eval.arguments, &mut host);
+        match stop {
+            Some(stop) => Err(stop),
+            None => reply.map_err(|Halt(error)| Stop::Rejected(error)),
+        }
+    }
+
+    fn called_by_script(
+        &mut self,
+        words: &[Bytes],
+        origin: Origin,
+        is_read_only: bool,
+    ) -> Result<Reply, Stop> {
+        if look_up(words).is_err() {
+            if words.first().and_then(|word| name_of(word)).is_some() {
+                return Ok(Reply::error("Wrong number of args calling Redis command from script"));
+            }
+            let name = rejection::name(words);
+            if !self.rejected.contains(&name) {
+                self.rejected.push(name);
+            }
+            return Ok(Reply::error("Unknown Redis command called from script"));
+        }
+        match parse(words, origin) {
+            Ok(call) if is_read_only && call.writes() => {
+                Ok(Reply::error("Write commands are not allowed from read-only scripts."))
+            }
+            Ok(call) => self.command(call),
+            Err(error) => Ok(error),
+        }
+    }
+
+    /// Executes any command but a script.
+    fn command(&mut self, call: Call) -> Result<Reply, Stop> {
+        for used in call.uses() {
+            if !self.transaction.scopes.as_ref().is_none_or(|scopes| used.is_allowed(scopes)) {
+                return Ok(Reply::Error(strings::FORBIDDEN.to_owned()));
+            }
+            if !(1..=Limits::KEY_BYTES_MAX).contains(&used.key.len()) {
+                let most = Limits::KEY_BYTES_MAX;
+                return Ok(Reply::error(format_args!("a key must be 1 to {most} bytes long")));
+            }
+            self.require_tag(used.key)?;
+        }
+        match call {
+            Call::Answered(reply) => Ok(reply),
+            Call::Key(operation) => self.operation(&operation),
+            Call::Keys(operations, combine) => {
+                let replies = operations.iter().map(|operation| self.operation(operation));
+                Ok(Combine::replies(combine, replies.collect::<Result<_, _>>()?))
+            }
+            Call::Together(together) => {
+                let only_new = together.only_new;
+                Ok(match self.write(together.writes())? {
+                    Ok(event) if only_new => Reply::flag(matches!(event, Event::Written(_))),
+                    Ok(_) => Reply::OK,
+                    Err(error) => error,
+                })
+            }
+            Call::Transfer(transfer) => self.transfer(transfer),
+            Call::Session(_)
+            | Call::Scan(_)
+            | Call::Size
+            | Call::Names(_)
+            | Call::FlushDatabase
+            | Call::FlushAll
+            | Call::Eval(_)
+            | Call::Scripts(_)
+            | Call::Control(_) => Ok(Reply::error("This Redis command is not allowed from script")),
+        }
+    }
+
+    fn operation(&mut self, operation: &Operation) -> Result<Reply, Stop> {
+        let key = &operation.key;
+        if operation.writes_string() && self.workspace.read(key)?.as_ref().is_some_and(is_hash) {
+            return Ok(wrong_type());
+        }
+        let (context, mut event) = (self.workspace.context(), Event::Begun);
+        loop {
+            event = match operation.next(event, &context) {
+                Effect::Answer(reply) => return Ok(reply),
+                Effect::Read => Event::Read(self.workspace.read(key)?),
+                Effect::Write(writes) => match self.write(writes)? {
+                    Ok(event) => event,
+                    Err(error) => return Ok(error),
+                },
+                // Nobody else writes to the private copy, so the condition holds.
+                Effect::Replace(write, reply) => {
+                    return Ok(self.write(vec![write])?.err().unwrap_or(reply));
+                }
+            };
+        }
+    }
+
+    fn transfer(&mut self, transfer: Transfer) -> Result<Reply, Stop> {
+        let Transfer { from, to, is_rename, replaces } = transfer;
+        let reply = |is_done| if is_rename && replaces { Reply::OK } else { Reply::flag(is_done) };
+        let Some(record) = self.workspace.read(&from)? else {
+            return Ok(if is_rename { Reply::error("no such key") } else { Reply::flag(false) });
+        };
+        if from == to {
+            return Ok(reply(false));
+        }
+        let lifetime = record.expires_at_ms.map_or(Lifetime::Unlimited, Lifetime::Until);
+        let action =
+            Action::Put { value: record.value, content_type: record.content_type, lifetime };
+        let condition = if replaces { Condition::Always } else { Condition::Absent };
+        let mut writes = vec![Write { key: to, action, condition, once: None }];
+        let (action, condition) = (Action::Delete, Condition::Always);
+        writes.extend(is_rename.then_some(Write { key: from, action, condition, once: None }));
+        Ok(self
+            .write(writes)?
+            .map_or_else(|error| error, |it| reply(matches!(it, Event::Written(_)))))
+    }
+
+    /// Applies writes, unless a value is too long.
+    fn write(&mut self, writes: Vec<Write>) -> Result<Result<Event, Reply>, Stop> {
+        let bytes_max = self.workspace.context().value_bytes_max;
+        let is_too_long = |write: &Write| matches!(&write.action, Action::Put { value, .. } if value.len() > bytes_max);
+        if writes.iter().any(is_too_long) {
+            return Ok(Err(Reply::error(strings::TOO_LONG)));
+        }
+        self.workspace.write(writes).map(Ok)
+    }
+}

@@ -1,0 +1,231 @@
+use kvcore::partition::{Action, Command, Lifetime, PartitionState, Record, RecordMap, Records};
+use proptest::prelude::*;
+
+use super::*;
+use crate::operation::Event;
+use crate::script::{Halt, Host, Script};
+
+/// Interprets a script as commands such as `incr,a;get,a`. It returns the last reply, and `halt` exceeds a limit.
+struct Commands;
+
+impl Interpreter for Commands {
+    fn compile(&mut self, _: &Script) -> Result<(), Reply> {
+        Ok(())
+    }
+
+    fn run(
+        &mut self,
+        script: &Script,
+        _: &[Bytes],
+        _: &[Bytes],
+        host: &mut Host<'_>,
+    ) -> Result<Reply, Halt> {
+        let mut commands = script.code().split(|byte| *byte == b';');
+        commands.try_fold(Reply::Null, |_, command| match command {
+            b"halt" => Err(Halt(Reply::error("halted"))),
+            _ => host(
+                &command.split(|it| *it == b',').map(Bytes::copy_from_slice).collect::<Vec<_>>(),
+            ),
+        })
+    }
+}
+
+struct Partition {
+    state: PartitionState,
+    rows: RecordMap,
+}
+
+fn transaction(lines: &[&str]) -> Transaction {
+    let words = |line: &str| line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
+    let steps = lines.iter().map(|line| Step { database: Database::ZERO, words: words(line) });
+    Transaction { anchor: Some("{t}".into()), steps: steps.collect(), ..Transaction::default() }
+}
+
+fn committed<const N: usize>(replies: [Reply; N]) -> Verdict {
+    Verdict::Committed(replies.into())
+}
+
+impl Partition {
+    fn new() -> Self {
+        Self {
+            state: PartitionState { clock_ms: 1_000_000, ..Default::default() },
+            rows: RecordMap::default(),
+        }
+    }
+
+    fn read(&self, key: &[u8]) -> Option<Record> {
+        let Ok(record) = self.rows.record(key);
+        record.filter(|record| record.head().is_live(self.state.clock_ms))
+    }
+
+    fn prepare(&self, transactions: &[Transaction]) -> (Vec<Result<Verdict, NotRun>>, Vec<Write>) {
+        let mut source = |key: &Bytes| Ok(self.read(key));
+        let context = Context { now_ms: self.state.clock_ms, value_bytes_max: 1 << 20 };
+        let mut round = Round::new(context, &mut source);
+        let ran = transactions.iter().map(|it| Ok(round.run(it, &mut Commands)?.verdict)).collect();
+        (ran, round.into_batch())
+    }
+
+    fn commit(&mut self, batch: Vec<Write>) -> bool {
+        let outcome = self.rows.apply(&mut self.state, Command::Batch(batch));
+        matches!(Event::of(outcome), Some(Event::Written(_)))
+    }
+
+    fn round(&mut self, transactions: &[Transaction]) -> Vec<Verdict> {
+        let (verdicts, batch) = self.prepare(transactions);
+        assert!(self.commit(batch));
+        verdicts.into_iter().map(Result::unwrap).collect()
+    }
+
+    fn run(&mut self, lines: &[&str]) -> Verdict {
+        self.round(&[transaction(lines)]).remove(0)
+    }
+}
+
+#[test]
+fn the_transactions_of_a_round_see_each_other_and_share_one_write() {
+    let (verdicts, batch) = Partition::new().prepare(&vec![transaction(&["incr {t}n"]); 3]);
+    assert_eq!(verdicts, [1, 2, 3].map(|number| Ok(committed([Reply::Number(number)]))));
+    assert_eq!(batch.len(), 1);
+}
+
+#[test]
+fn a_round_fails_if_a_key_that_it_has_read_changes_in_any_way() {
+    let touch = Action::Touch { lifetime: Lifetime::Millis(5) };
+    let put = Action::Put { value: "1".into(), content_type: None, lifetime: Lifetime::Kept };
+    let changes = [
+        ("{t}a", Some(touch)),
+        ("{t}a", Some(Action::Delete)),
+        ("{t}a", Some(put.clone())),
+        ("{t}absent", Some(put)),
+        ("{t}a", None),
+    ];
+    for last in ["set {t}b 1", "get {t}b"] {
+        for (key, action) in changes.clone() {
+            let mut partition = Partition::new();
+            partition.run(&["set {t}a 1 px 100"]);
+            let (_, batch) = partition.prepare(&[transaction(&["mget {t}a {t}absent", last])]);
+            let write = |action| Write {
+                key: key.into(),
+                action,
+                condition: Condition::Always,
+                once: None,
+            };
+            match action.clone() {
+                Some(action) => assert!(partition.commit(vec![write(action)])),
+                None => partition.state.clock_ms += 100,
+            }
+            assert!(!partition.commit(batch), "{last} after {action:?} on {key}");
+            assert_eq!(partition.read(b"{t}b"), None);
+        }
+    }
+}
+
+#[test]
+fn watch_notices_a_write_in_the_same_round() {
+    let mut partition = Partition::new();
+    partition.run(&["set {t}a 1"]);
+    let seen = Condition::still(partition.read(b"{t}a").as_ref().map(Record::head));
+    let watching =
+        Transaction { watched: vec![("{t}a".into(), seen)], ..transaction(&["set {t}a 1"]) };
+    assert_eq!(
+        partition.round(&[watching.clone(), watching.clone()]),
+        [committed([Reply::OK]), Verdict::Aborted]
+    );
+    assert_eq!(partition.round(&[watching]), [Verdict::Aborted]);
+}
+
+#[test]
+fn a_transaction_that_is_stopped_leaves_nothing() {
+    let keys: String = (0..=KEYS_MAX).map(|number| format!(" {{t}}{number}")).collect();
+    let large: Vec<_> = (0..5).map(|number| format!("setrange,{{t}}{number},1000000,x")).collect();
+    let stopping = [
+        "eval halt 0".to_owned(),
+        "eval get,other 0".to_owned(),
+        format!("mget{keys}"),
+        format!("eval {} 0", large.join(";")),
+    ];
+    for line in stopping {
+        let mut partition = Partition::new();
+        let verdicts =
+            partition.round(&[transaction(&["set {t}a 1", &line]), transaction(&["get {t}a"])]);
+        assert!(matches!(verdicts[0], Verdict::Rejected(_)), "{:?}", verdicts[0]);
+        assert_eq!(verdicts[1], committed([Reply::Null]));
+        assert!(partition.rows.is_empty());
+    }
+}
+
+#[test]
+fn a_transaction_that_does_not_fit_waits_for_the_next_round() {
+    let large = |number| transaction(&[&format!("setrange {{t}}{number} 1000000 x")]);
+    let (verdicts, batch) = Partition::new().prepare(&[0, 1, 2, 3, 4].map(large));
+    assert_eq!((&verdicts[4], batch.len()), (&Err(NotRun::Full), 4));
+}
+
+#[test]
+fn a_script_is_held_to_its_token_and_to_read_only() {
+    let scopes =
+        Scopes { read: vec!["{t}r".into()], write: vec!["{t}w".into()], ..Scopes::default() };
+    let cases = [
+        ("eval set,{t}w,1 0", false),
+        ("eval get,{t}r 0", false),
+        ("eval get,{t}w 0", true),
+        ("eval set,{t}r,1 0", true),
+        ("eval copy,{t}w,{t}w2 0", true),
+        ("eval_ro set,{t}w,1 0", true),
+        ("eval flushall 0", true),
+    ];
+    for (line, fails) in cases {
+        let limited = Transaction { scopes: Some(scopes.clone()), ..transaction(&[line]) };
+        let verdicts = Partition::new().round(&[limited]);
+        assert!(
+            matches!(&verdicts[0], Verdict::Committed(it) if it[0].is_error() == fails),
+            "{line}"
+        );
+    }
+}
+
+#[test]
+fn string_commands_leave_a_hash_alone_and_rename_moves_it_with_its_expiry() {
+    let mut partition = Partition::new();
+    partition.run(&["hset {t}h f 1", "pexpire {t}h 50"]);
+    for line in
+        ["append {t}h x", "getset {t}h x", "getdel {t}h", "getex {t}h ex 9", "set {t}h x get"]
+    {
+        assert_eq!(partition.run(&[line]), committed([crate::operation::wrong_type()]), "{line}");
+    }
+    let verdict = partition.run(&["rename {t}h {t}g", "hget {t}g f", "pttl {t}g", "exists {t}h"]);
+    assert_eq!(
+        verdict,
+        committed([Reply::OK, Reply::text("1"), Reply::Number(50), Reply::Number(0)])
+    );
+}
+
+#[test]
+fn an_append_to_a_long_value_logs_only_the_new_part() {
+    let mut partition = Partition::new();
+    partition.run(&["setrange {t}a 9999 x"]);
+    let (_, batch) = partition.prepare(&[transaction(&["append {t}a yz"])]);
+    assert!(batch[0].size() < 100 && partition.commit(batch));
+    assert_eq!(partition.run(&["getrange {t}a 9999 -1"]), committed([Reply::text("xyz")]));
+}
+
+proptest! {
+    #[test]
+    fn one_round_does_what_a_round_for_each_command_does(
+        lines in proptest::collection::vec(prop::sample::select(vec![
+            "incr {t}a", "set {t}a 5 px 9", "set {t}b x nx", "set {t}a 1 keepttl", "set {t}b 1 pxat 1", "del {t}a {t}b",
+            "append {t}b y", "persist {t}a", "pexpire {t}b 7", "pttl {t}a", "hset {t}b f 1", "hdel {t}b f",
+            "rename {t}a {t}b", "copy {t}b {t}a", "msetnx {t}a 1 {t}b 2", "eval incr,{t}a;halt 0", "mget {t}a {t}b",
+        ]), 0..24),
+        split in 0..24usize,
+    ) {
+        let transactions: Vec<_> = lines.iter().map(|line| transaction(&[line])).collect();
+        let (mut together, mut apart) = (Partition::new(), Partition::new());
+        let (first, second) = transactions.split_at(split.min(lines.len()));
+        let verdicts = [together.round(first), together.round(second)].concat();
+        prop_assert_eq!(verdicts, lines.iter().map(|line| apart.run(&[line])).collect::<Vec<_>>());
+        let state = ["mget {t}a {t}b", "pttl {t}a", "pttl {t}b", "type {t}a", "type {t}b"];
+        prop_assert_eq!(together.run(&state), apart.run(&state));
+    }
+}

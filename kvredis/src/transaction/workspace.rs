@@ -1,0 +1,245 @@
+//! The private copy of a round. Writes go through the same `apply` as in a replica.
+
+use std::collections::BTreeMap;
+use std::mem;
+
+use bytes::Bytes;
+use kvcore::partition::system::Memory;
+use kvcore::partition::{
+    Action, Condition, Lifetime, Limits, PartitionState, Record, RecordHead, Records, Write, apply,
+};
+
+use super::Stop;
+use crate::operation::{Context, Event, command_of};
+use crate::reply::Reply;
+
+/// The most keys that a transaction can read, write or watch.
+pub const KEYS_MAX: usize = Limits::BATCH_MAX;
+const READ_BYTES_MAX: usize = 32 << 20;
+/// As for an atomic batch over HTTP. One value may be larger, if the node's limit on values allows it.
+const WRITTEN_BYTES_MAX: usize = 4 << 20;
+
+/// A key could not be read. The [`Source`] knows why.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Unreadable;
+
+/// Reads the current record of a stored key, with its expiry in wall time.
+pub type Source<'a> = dyn FnMut(&Bytes) -> Result<Option<Record>, Unreadable> + 'a;
+
+type Rows = BTreeMap<Bytes, Option<Record>>;
+
+/// Three layers of records. A lookup takes the last layer that has the key.
+#[derive(Default)]
+struct Layers {
+    read: Rows,
+    /// The writes of earlier transactions.
+    kept: Rows,
+    /// The writes of the running transaction.
+    pending: Rows,
+}
+
+pub(super) struct Workspace<'a> {
+    context: Context,
+    source: &'a mut Source<'a>,
+    layers: Layers,
+    /// The keys that the running transaction has added to `layers.read`.
+    loaded: Vec<Bytes>,
+    /// Whether a record counts as expired here, although the source has returned it.
+    has_expired: bool,
+}
+
+impl<'a> Workspace<'a> {
+    pub fn new(context: Context, source: &'a mut Source<'a>) -> Self {
+        let (layers, loaded) = Default::default();
+        Self { context, source, layers, loaded, has_expired: false }
+    }
+
+    pub fn context(&self) -> Context {
+        self.context
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.layers.read.is_empty() && self.layers.kept.is_empty()
+    }
+
+    /// The live record of a key.
+    pub fn read(&mut self, key: &Bytes) -> Result<Option<Record>, Stop> {
+        loop {
+            match self.layers.record(key) {
+                Ok(record) => return Ok(record.filter(|it| it.head().is_live(self.context.now_ms))),
+                Err(missing) => self.load(missing)?,
+            }
+        }
+    }
+
+    /// Whether a watched key is as it was. Versions on the private copy mean nothing, so any write counts as a change.
+    pub fn is_unchanged(&mut self, key: &Bytes, watched: Condition) -> Result<bool, Stop> {
+        let is_written = self.layers.kept.contains_key(key);
+        Ok(!is_written && watched.holds(self.read(key)?.map(|record| record.head())))
+    }
+
+    fn load(&mut self, key: Bytes) -> Result<(), Stop> {
+        let record = (self.source)(&key).map_err(|Unreadable| Stop::Unreadable)?;
+        let is_expired = record.as_ref().is_some_and(|it| !it.head().is_live(self.context.now_ms));
+        self.has_expired |= is_expired;
+        self.layers.read.insert(key.clone(), record.filter(|_| !is_expired));
+        self.loaded.push(key);
+        if self.layers.read.len() > KEYS_MAX {
+            return Err(too_many_keys());
+        }
+        match bytes_of(&self.layers.read) {
+            ..=READ_BYTES_MAX => Ok(()),
+            _ => Err(exceeds("read", READ_BYTES_MAX, "bytes")),
+        }
+    }
+
+    /// Applies writes together or not at all.
+    pub fn write(&mut self, writes: Vec<Write>) -> Result<Event, Stop> {
+        let outcome = loop {
+            // A state in which nothing expires lets an unconditional write skip the read.
+            let mut state = PartitionState { clock_ms: self.context.now_ms, ..Default::default() };
+            match apply(&mut state, &mut self.layers, command_of(writes.clone())) {
+                Ok(outcome) => break outcome,
+                Err(missing) => self.load(missing)?,
+            }
+        };
+        self.check_written([&self.layers.pending])?;
+        Ok(Event::of(outcome).expect("a write without an idempotency key is always settled"))
+    }
+
+    /// Checks that the batch can take the running transaction.
+    pub fn check_size(&self) -> Result<(), Stop> {
+        let Layers { read, kept, pending } = &self.layers;
+        let unread = |key: &&Bytes| !read.contains_key(*key);
+        let new = pending.keys().filter(|key| !kept.contains_key(*key));
+        if read.len() + kept.keys().chain(new).filter(unread).count() > KEYS_MAX {
+            return Err(too_many_keys());
+        }
+        self.check_written([kept, pending])
+    }
+
+    fn check_written<const N: usize>(&self, layers: [&Rows; N]) -> Result<(), Stop> {
+        let bytes_max = WRITTEN_BYTES_MAX.max(self.context.value_bytes_max + Limits::KEY_BYTES_MAX);
+        if layers.iter().any(|rows| rows.len() > KEYS_MAX) {
+            return Err(too_many_keys());
+        }
+        match layers.into_iter().map(bytes_of).sum::<usize>() <= bytes_max {
+            true => Ok(()),
+            false => Err(exceeds("write", bytes_max, "bytes")),
+        }
+    }
+
+    /// Ends the running transaction. Returns whether it has written.
+    pub fn keep(&mut self) -> bool {
+        let pending = mem::take(&mut self.layers.pending);
+        let has_written = !pending.is_empty();
+        self.layers.kept.extend(pending);
+        self.loaded.clear();
+        has_written
+    }
+
+    /// Forgets what the running transaction has read and written.
+    pub fn roll_back(&mut self) {
+        self.layers.pending.clear();
+        for key in self.loaded.drain(..) {
+            self.layers.read.remove(&key);
+        }
+    }
+
+    pub fn into_batch(self) -> Vec<Write> {
+        let Layers { mut read, kept, pending: _ } = self.layers;
+        // One linearizable read is a consistent snapshot.
+        if kept.is_empty() && read.len() <= 1 && !self.has_expired {
+            return Vec::new();
+        }
+        let still = |record: &Option<Record>| Condition::still(record.as_ref().map(Record::head));
+        let mut batch = Vec::with_capacity(read.len() + kept.len());
+        for (key, after) in kept {
+            let before = read.remove(&key);
+            let condition = before.as_ref().map_or(Condition::Always, still);
+            let after = after.filter(|record| record.head().is_live(self.context.now_ms));
+            batch.push(Write {
+                key,
+                action: change(before.flatten(), after),
+                condition,
+                once: None,
+            });
+        }
+        let check = |(key, record)| Write {
+            key,
+            action: Action::Check,
+            condition: still(&record),
+            once: None,
+        };
+        batch.extend(read.into_iter().map(check));
+        batch
+    }
+}
+
+/// The action that turns one record into another. If the value has only grown, the log gets only the new part.
+fn change(before: Option<Record>, after: Option<Record>) -> Action {
+    /// For a shorter value, the read that an append needs on every replica costs more than it saves.
+    const APPEND_BYTES_MIN: usize = 1024;
+    let Some(Record { value, content_type, expires_at_ms, version: _ }) = after else {
+        return Action::Delete;
+    };
+    if let Some(before) = before
+        && before.value.len() >= APPEND_BYTES_MIN
+        && (before.expires_at_ms, &before.content_type) == (expires_at_ms, &content_type)
+        && value.starts_with(&before.value)
+    {
+        let value = value.slice(before.value.len()..);
+        return Action::Append { value, content_type: None, value_bytes_max: u32::MAX };
+    }
+    Action::Put {
+        value,
+        content_type,
+        lifetime: expires_at_ms.map_or(Lifetime::Unlimited, Lifetime::Until),
+    }
+}
+
+fn bytes_of(rows: &Rows) -> usize {
+    let value_bytes = |record: &Option<Record>| record.as_ref().map_or(0, |it| it.value.len());
+    rows.iter().map(|(key, record)| key.len() + value_bytes(record)).sum()
+}
+
+fn too_many_keys() -> Stop {
+    exceeds("use", KEYS_MAX, "keys")
+}
+
+fn exceeds(verb: &str, limit: usize, unit: &str) -> Stop {
+    Stop::Full(Reply::error(format_args!(
+        "a transaction or script can {verb} at most {limit} {unit}; nothing was changed"
+    )))
+}
+
+/// The error is a key that must be loaded first. `apply` reads a key before it writes anything.
+impl Records for Layers {
+    type Error = Bytes;
+
+    fn head(&self, key: &[u8]) -> Result<Option<RecordHead>, Bytes> {
+        Ok(self.record(key)?.map(|record| record.head()))
+    }
+
+    fn record(&self, key: &[u8]) -> Result<Option<Record>, Bytes> {
+        let found = [&self.pending, &self.kept, &self.read].into_iter().find_map(|it| it.get(key));
+        found.cloned().ok_or_else(|| Bytes::copy_from_slice(key))
+    }
+
+    fn put(&mut self, key: Bytes, record: Record) {
+        self.pending.insert(key, Some(record));
+    }
+
+    fn delete(&mut self, key: Bytes) {
+        self.pending.insert(key, None);
+    }
+
+    fn memory(&self, _: &[u8]) -> Result<Option<Memory>, Bytes> {
+        Ok(None)
+    }
+
+    // Replicas maintain their own index of expiry times.
+    fn put_system(&mut self, _: Bytes, _: Bytes) {}
+
+    fn delete_system(&mut self, _: Bytes) {}
+}
