@@ -54,7 +54,13 @@ const HTTP: [&str; 24] = [
 ];
 
 /// Requests of Redis clients; the last line is in the form that their libraries send.
-const REDIS: [&str; 8] = [
+const REDIS: [&str; 14] = [
+    "MULTI\nMSET a 1 b 2\nINCRBYFLOAT a 1.5e3\nMGET a b\nTIME\nDEL a b\nEXEC\nWATCH a\nDISCARD\n",
+    "HSET h a 1 b \"\\xff\"\nHINCRBY h a 2\nHINCRBYFLOAT h c .5\nHSETNX h a 1\nHMGET h a z\nHDEL h a\n",
+    "HMSET h a 1\nHGETALL h\nHRANDFIELD h -3 WITHVALUES\nHSCAN h 0 MATCH a*\nHSTRLEN h a\nHKEYS h\n",
+    "SELECT 3\nSET {t}a 1\nCOPY {t}a {t}b DB 3 REPLACE\nRENAMENX {t}a {t}c\nKEYS *\nFLUSHDB ASYNC\n",
+    "EVAL \"return {redis.call('incrby',KEYS[1],ARGV[1]),cjson.decode('[1,{}]')}\" 1 n 5\nCLUSTER SLOTS\n",
+    "EVAL_RO \"#!lua flags=no-writes\\nreturn cmsgpack.pack(struct.pack('>I2',7),('a'):find('%a+'))\" 0\nSCRIPT EXISTS x\n",
     "SET a 1 EX 100 NX GET\r\nGETEX a PXAT 1800000000000\r\nAPPEND a \"\\x00b\"\r\n",
     "SETRANGE a 3 xyz\nGETRANGE a -3 -1\nSTRLEN a\nTYPE a\n",
     "SET a 1\nEXPIRE a 10 NX\nPEXPIREAT a 1 GT\nPERSIST a\nPTTL a\nEXPIRETIME a\n",

@@ -1,15 +1,24 @@
-//! What clients of Redis send, in pieces, to a partition in memory.
+//! What clients of Redis send, in pieces, as transactions on a partition in memory.
 #![no_main]
 
-use bytes::BytesMut;
+use std::cell::RefCell;
+
+use bytes::{Bytes, BytesMut};
 use kvcore::partition::{Command, PartitionState, Record, RecordMap, Records};
-use kvredis::operation::command_of;
-use kvredis::{Call, Context, Effect, Event, Operation, Parser, ParserLimits, Protocol, Request};
+use kvlua::Lua;
+use kvredis::call::Control;
+use kvredis::multi::{CrossTag, Plan, Queued};
+use kvredis::transaction::{Round, Step, Transaction, Verdict};
+use kvredis::{
+    Call, Context, Database, Event, Origin, Parser, ParserLimits, Protocol, Reply, Request, Session,
+};
 use libfuzzer_sys::fuzz_target;
 
 const VALUE_BYTES_MAX: usize = 1 << 10;
 const NOW_MS: u64 = 1_700_000_000_000;
 const CONTEXT: Context = Context { now_ms: NOW_MS, value_bytes_max: VALUE_BYTES_MAX };
+
+thread_local!(static LUA: RefCell<Lua> = RefCell::new(Lua::new().expect("an interpreter")));
 
 fuzz_target!(|input: &[u8]| {
     let Some((&piece, rest)) = input.split_first() else { return };
@@ -18,8 +27,8 @@ fuzz_target!(|input: &[u8]| {
         request_bytes_max: 16 * VALUE_BYTES_MAX,
     };
     let (mut parser, mut buffer) = (Parser::new(limits), BytesMut::new());
-    let (mut state, mut rows, mut output) =
-        (PartitionState::default(), RecordMap::default(), BytesMut::new());
+    let (mut state, mut rows) = (PartitionState::default(), RecordMap::default());
+    let (mut queued, mut is_queueing, mut database) = (Vec::new(), false, Database::ZERO);
     state.advance_clock(NOW_MS);
     for piece in rest.chunks(usize::from(piece).max(1)) {
         buffer.extend_from_slice(piece);
@@ -30,37 +39,40 @@ fuzz_target!(|input: &[u8]| {
                 Ok(None) => break,
                 Err(_) => return,
             };
-            output.clear();
-            match kvredis::parse(&words, NOW_MS) {
-                Ok(Call::Answered(reply)) | Err(reply) => reply.write(Protocol::Three, &mut output),
-                Ok(Call::Key(operation)) => run(&mut state, &mut rows, operation),
-                Ok(Call::Keys(operations, _)) => {
-                    operations.into_iter().for_each(|it| run(&mut state, &mut rows, it));
-                }
-                Ok(Call::Together(together)) => {
-                    rows.apply(&mut state, Command::Batch(together.writes()));
-                }
-                Ok(_) => {}
+            match kvredis::parse(&words, Origin { now_ms: NOW_MS, database }) {
+                Ok(Call::Control(control)) => is_queueing = control == Control::Multi,
+                Ok(Call::Session(Session::Select(selected))) => database = selected,
+                call => queued.push(Queued { step: Step { database, words }, call }),
+            }
+            if !is_queueing {
+                exec(&mut state, &mut rows, std::mem::take(&mut queued));
             }
         }
     }
 });
 
-/// Nobody else writes, so that a command needs few steps.
-fn run(state: &mut PartitionState, rows: &mut RecordMap, mut operation: Operation) {
-    let mut event = Event::Begun;
-    for _ in 0..4 {
-        event = match operation.next(event, &CONTEXT) {
-            Effect::Answer(_) => return,
-            Effect::Read => {
-                let Ok(record) = rows.record(&operation.key);
-                Event::Read(record.filter(|it: &Record| it.head().is_live(state.clock_ms)))
-            }
-            Effect::Write(writes) => {
-                let outcome = rows.apply(state, command_of(writes));
-                Event::of(outcome).expect("it was a write")
-            }
-        };
+fn exec(state: &mut PartitionState, rows: &mut RecordMap, queued: Vec<Queued>) {
+    let Ok(Plan { parts, slots, .. }) = Plan::new(queued, Vec::new(), CrossTag::Split) else {
+        return;
+    };
+    let mut replies: Vec<_> = parts.iter().map(|part| run(state, rows, part)).collect();
+    for reply in slots.into_iter().filter_map(|slot| slot.resolve(&mut replies).ok()) {
+        reply.write(Protocol::Three, &mut BytesMut::new());
     }
-    panic!("{operation:?} does not end");
+}
+
+/// Nobody else writes, so every batch must commit.
+fn run(state: &mut PartitionState, rows: &mut RecordMap, transaction: &Transaction) -> Vec<Reply> {
+    let mut source = |key: &Bytes| {
+        let Ok(record) = rows.record(key);
+        Ok(record.filter(|it: &Record| it.head().is_live(NOW_MS)))
+    };
+    let mut round = Round::new(CONTEXT, &mut source);
+    let ran = LUA.with_borrow_mut(|lua| round.run(transaction, lua)).expect("it runs alone");
+    let batch = Command::Batch(round.into_batch());
+    assert!(matches!(Event::of(rows.apply(state, batch)), Some(Event::Written(_))));
+    match ran.verdict {
+        Verdict::Committed(replies) => replies,
+        Verdict::Aborted | Verdict::Rejected(_) | Verdict::Elsewhere(_) => Vec::new(),
+    }
 }
