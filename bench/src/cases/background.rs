@@ -20,6 +20,8 @@ const SHARE_OF_PEAK: f64 = 0.2;
 /// The size of the values that make up most of the data. Clients use small ones beside them.
 const VALUE_BYTES: usize = 16 << 10;
 const SLOT: Duration = Duration::from_millis(250);
+/// The log shows the p99 for parts of this length too, so that a cause can be found by its time.
+const DETAIL: Duration = Duration::from_secs(5);
 const ROUND_MAX: Duration = Duration::from_secs(3600);
 /// The bars: p99 may rise by this factor or this time, and a move must reach this rate.
 const SLOWER_FACTOR_MAX: f64 = 1.5;
@@ -84,6 +86,10 @@ fn round(run: &Run, cluster: &Cluster, load: &Load, rate: f64) -> Result<Vec<Per
         let rate =
             moved.map_or(String::new(), |it| format!(", {:.0} MiB/s", it.mebibytes_per_second()));
         eprintln!("  ... {name}: {:.1?}, p99 {p99:.1?} ms{rate}", *to - *from);
+        let starts = std::iter::successors(Some(*from), |start| Some(*start + DETAIL));
+        let p99_from = |start| timeline.between(Kind::Put, start, (start + DETAIL).min(*to)).p99;
+        let detail = starts.take_while(|start| start < to).map(|start| p99_from(start) / 1000.0);
+        eprintln!("      puts, every {DETAIL:?}: {:.0?}", detail.collect::<Vec<_>>());
     }
     Ok(periods)
 }
