@@ -26,6 +26,11 @@ impl Float {
         text.parse::<f64>().ok().filter(|number| !number.is_nan()).map(|_| Self(text.to_owned()))
     }
 
+    /// Whether it is infinite.
+    pub fn is_infinite(&self) -> bool {
+        self.0.parse().is_ok_and(f64::is_infinite)
+    }
+
     /// Adds it to a number, or to 0. Redis calculates with 80 bits and prints 17 decimals, so that 0.1 + 0.2 is 0.3.
     /// Decimal arithmetic gives the same results where binary with 64 bits would not.
     pub fn added_to(&self, other: Option<&Self>) -> Result<Bytes, Reply> {

@@ -7,10 +7,10 @@
 mod look;
 
 use bytes::{Bytes, BytesMut};
-use kvcore::Version;
 use kvcore::partition::{
     Action, Command, Condition, Lifetime, Record, Settled, Write, WriteOutcome, WriteResult,
 };
+use kvcore::{Level, Version};
 
 use crate::access::KeyUse;
 use crate::hash::{self, Hash, HashRead, HashWrite, is_hash};
@@ -26,6 +26,8 @@ pub struct Context {
     pub now_ms: u64,
     /// Longest value.
     pub value_bytes_max: usize,
+    /// The cluster's feature level.
+    pub level: Level,
 }
 
 /// What has happened.
@@ -61,21 +63,30 @@ pub enum Ends {
     Never,
     /// When the value before it would have.
     Kept,
-    /// At this time, in unix milliseconds. It may be over.
+    /// At this time, in unix milliseconds, computed from a duration. The leader gets the duration, so that the clocks
+    /// of the nodes need not agree. It may be over.
     At(i64),
+    /// At a time that the client has named, in unix milliseconds. It is stored exactly, and may be over.
+    Exactly(i64),
 }
 
 impl Ends {
-    fn lifetime(self, now_ms: u64) -> Lifetime {
+    fn lifetime(self, context: &Context) -> Lifetime {
+        let unsigned = |at| u64::try_from(at).unwrap_or(0);
         match self {
             Self::Never => Lifetime::Unlimited,
             Self::Kept => Lifetime::Kept,
-            Self::At(at) => Lifetime::Millis(u64::try_from(at).unwrap_or(0).saturating_sub(now_ms)),
+            Self::Exactly(at) if context.level >= Level::FIFTH && unsigned(at) > context.now_ms => {
+                Lifetime::Until(unsigned(at))
+            }
+            Self::At(at) | Self::Exactly(at) => {
+                Lifetime::Millis(unsigned(at).saturating_sub(context.now_ms))
+            }
         }
     }
 
-    fn is_over(self, now_ms: u64) -> bool {
-        matches!(self.lifetime(now_ms), Lifetime::Millis(0))
+    fn is_over(self, context: &Context) -> bool {
+        matches!(self.lifetime(context), Lifetime::Millis(0))
     }
 }
 
@@ -94,7 +105,7 @@ pub struct ExpiryRule {
 
 impl ExpiryRule {
     fn allows(self, current: Option<u64>, ends: Ends) -> bool {
-        let Ends::At(new) = ends else { return true };
+        let (Ends::At(new) | Ends::Exactly(new)) = ends else { return true };
         let current = current.map(|at| i64::try_from(at).unwrap_or(i64::MAX));
         let refusals = [
             self.none && current.is_some(),
@@ -262,7 +273,7 @@ impl Operation {
     }
 
     fn begin(&self, context: &Context) -> Effect {
-        let lifetime = |ends: Ends| ends.lifetime(context.now_ms);
+        let lifetime = |ends: Ends| ends.lifetime(context);
         let put = |value: &Bytes, ends: Ends, condition: Condition| {
             let (value, lifetime) = (value.clone(), lifetime(ends));
             self.write(Action::Put { value, content_type: None, lifetime }, condition)
@@ -338,7 +349,8 @@ impl Operation {
                     Some(None) => Effect::Replace(self.write(Action::Delete, unchanged), reply),
                     Some(Some(value)) if value.len() > context.value_bytes_max => {
                         return Err(Reply::error(format_args!(
-                            "the hash would exceed the value size limit of {} bytes",
+                            "{} of {} bytes",
+                            strings::HASH_TOO_LONG,
                             context.value_bytes_max
                         )));
                     }
@@ -445,10 +457,10 @@ impl Operation {
 
     /// Changes when the key expires, and its version with it.
     fn expire(&self, ends: Ends, condition: Condition, context: &Context) -> Vec<Write> {
-        if ends.is_over(context.now_ms) {
+        if ends.is_over(context) {
             return vec![self.write(Action::Delete, condition)];
         }
-        let touch = Action::Touch { lifetime: ends.lifetime(context.now_ms) };
+        let touch = Action::Touch { lifetime: ends.lifetime(context) };
         let renew = self.append(Bytes::new(), condition, usize::MAX);
         vec![renew, self.write(touch, Condition::Always)]
     }

@@ -26,20 +26,18 @@ pub fn name(request: &[Bytes]) -> &'static str {
     name_of(word).or_else(unsupported).unwrap_or("other")
 }
 
-/// Why a command that works on Redis does not work here, without any text of the client; none for other replies.
+/// Why a command that works on Redis does not work here, without its arguments; none for other replies.
 #[must_use]
 pub fn reason(reply: &Reply) -> Option<&str> {
     let Reply::Error(text) = reply else { return None };
+    // redis-py probes for this on every connection, and Redis 7 rejects it too.
+    if text.starts_with("ERR unknown subcommand 'MAINT_NOTIFICATIONS'") {
+        return None;
+    }
     let with_arguments = ["ERR unknown command", "ERR unknown subcommand"];
     let is_fixed =
         ["CROSSSLOT", "ERR not supported", "ERR DB index"].iter().any(|it| text.starts_with(it));
     with_arguments.into_iter().find(|start| text.starts_with(start)).or(is_fixed.then_some(text))
-}
-
-/// The error for a command that cannot be used in this way, or with the current settings.
-#[must_use]
-pub fn unsupported(reason: impl std::fmt::Display) -> Reply {
-    Reply::error(format_args!("not supported: {reason}"))
 }
 
 #[cfg(test)]

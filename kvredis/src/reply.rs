@@ -80,6 +80,12 @@ impl Reply {
         Self::Error(format!("ERR {text}"))
     }
 
+    /// The error for a command that cannot be used in this way, or with the current settings.
+    #[must_use]
+    pub fn unsupported(reason: impl std::fmt::Display) -> Self {
+        Self::error(format_args!("not supported: {reason}"))
+    }
+
     /// A text that is given as any bytes.
     #[must_use]
     pub fn text(text: impl Into<String>) -> Self {

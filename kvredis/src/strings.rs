@@ -12,3 +12,4 @@ pub const TOO_LONG: &str = "string exceeds maximum allowed size (proto-max-bulk-
 /// The client's token does not allow the command.
 pub const FORBIDDEN: &str =
     "NOPERM this user has no permissions to access one of the keys used as arguments";
+pub(crate) const HASH_TOO_LONG: &str = "the hash would exceed the value size limit";

@@ -75,6 +75,7 @@ rows! {
     "setnx" 3 "write denyoom fast" ONE_KEY keys::setnx;
     "setrange" 4 "write denyoom" ONE_KEY keys::setrange;
     "strlen" 2 "readonly fast" ONE_KEY keys::strlen;
+    "substr" 4 "readonly" ONE_KEY keys::getrange;
     "touch" -2 "readonly fast" ALL_KEYS keys::exists;
     "type" 2 "readonly fast" ONE_KEY keys::kind;
     "unlink" -2 "write fast" ALL_KEYS keys::del;

@@ -88,7 +88,7 @@ fn screen(globals: &Globals, status: &ClusterStatus) -> String {
     if !status.redis_rejected.is_empty() {
         let counts = status.redis_rejected.iter().map(|(name, count)| format!("{name} ({count})"));
         let counts = counts.collect::<Vec<_>>().join(", ");
-        text.push_str(&entry("redis", &format!("rejected as unsupported: {counts}")));
+        text.push_str(&entry("redis", &format!("rejected commands: {counts}; the logs say why")));
     }
     let alarm = |alarm: &Alarm| entry("alarm", &format!("{}: {}", alarm.code, alarm.detail));
     text.extend(status.alarms.iter().map(alarm));

@@ -375,8 +375,9 @@ fn orders_and_limits_are_passed_on() {
     fake.answers("POST_v1_admin_settings", &all);
     assert!(fake.prints(&["settings"]).ends_with(
         "repair       after a node has been down for 10 min\n\
-         membership   3 voters, if there are enough nodes\n\
-         scrub        all replicas are compared every 7 days\n"
+         membership   up to 3 voters in the membership service\n\
+         scrub        all replicas are compared every 7 days\n\
+         redis        only database 0\n"
     ));
     fake.prints(&["settings", "--repair-after", "0", "--membership-voters", "5"]);
     let want = json!({

@@ -6,13 +6,15 @@ use std::sync::{Mutex, PoisonError};
 /// Global, like the metrics recorder. The names come from a fixed set.
 static COUNTS: Mutex<BTreeMap<&'static str, u64>> = Mutex::new(BTreeMap::new());
 
-/// Counts a rejected command, and logs the first one of each name. `reason` must contain no text of a client.
+/// Counts a rejected command, and logs the first one of each name.
 pub fn note(name: &'static str, reason: &str) {
     metrics::counter!("ringkv_redis_rejected_commands_total", "command" => name).increment(1);
     let mut counts = COUNTS.lock().unwrap_or_else(PoisonError::into_inner);
     let count = counts.entry(name).or_default();
     *count += 1;
     if *count == 1 {
+        // A script can return any text as its error.
+        let reason: String = reason.chars().take(300).filter(|it| !it.is_control()).collect();
         tracing::warn!(command = name, "rejected a Redis command: {reason}");
     }
 }

@@ -43,7 +43,9 @@ impl<'a> Keys<'a> {
 
     fn context(&self) -> Context {
         let now_ms = self.frontend.service().clock_ms();
-        Context { now_ms, value_bytes_max: self.frontend.limits().value_bytes_max }
+        let level = self.frontend.service().views().with(|view| view.map(|view| view.state.level));
+        let value_bytes_max = self.frontend.limits().value_bytes_max;
+        Context { now_ms, value_bytes_max, level: level.unwrap_or_default() }
     }
 
     /// Refuses what the caller may not do, and what older nodes would not understand.

@@ -5,7 +5,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX, ScanOrder};
 use kvredis::operation::Deed;
 use kvredis::reply::REPLY_BYTES_MAX;
-use kvredis::{Database, Operation, Reply, Scan, glob, hash, rejection};
+use kvredis::{Database, Operation, Reply, Scan, glob, hash};
 
 use super::errors::{in_pipeline, of_error};
 use super::keys::{Keys, PARTS_AT_ONCE_MAX};
@@ -65,7 +65,7 @@ impl Keyspace<'_> {
             // A name would keep its whole page in memory.
             found.extend(names.iter().map(|name| Reply::Bulk(Bytes::copy_from_slice(name))));
             if found.len() > NAMES_MAX || bytes > REPLY_BYTES_MAX {
-                return Err(rejection::unsupported(format_args!(
+                return Err(Reply::unsupported(format_args!(
                     "KEYS returns at most {NAMES_MAX} keys and {REPLY_BYTES_MAX} bytes; use SCAN"
                 )));
             }
@@ -88,7 +88,7 @@ impl Keyspace<'_> {
     /// Deletes the keys of this database, or of all databases. This is not atomic.
     pub async fn flush(mut self, is_all: bool) -> Result<Reply, Reply> {
         if (is_all || self.database == Database::ZERO) && !self.server.options.allows_flush {
-            return Err(rejection::unsupported(
+            return Err(Reply::unsupported(
                 "flushing database 0 also deletes the keys of HTTP clients; use FLUSHDB in a \
                  database from 1 to 15, or start the node with --redis-allow-flush",
             ));

@@ -11,7 +11,7 @@ use kvcore::partition::{Condition, Record};
 use kvredis::call::{Control, Session};
 use kvredis::multi::{Plan, Queued};
 use kvredis::transaction::{KEYS_MAX, Step};
-use kvredis::{Call, Database, Reply, rejection};
+use kvredis::{Call, Database, Reply};
 
 use super::commands::Commands;
 use super::errors::{in_pipeline, of_refusal};
@@ -65,6 +65,15 @@ impl Commands<'_> {
         let call = match self.server.parse(&words, database) {
             Ok(Call::Control(Control::Unwatch)) => Ok(Call::Answered(Reply::OK)),
             Ok(Call::Control(_) | Call::Session(Session::Quit | Session::Reset)) => return None,
+            Err(Reply::Error(cause))
+                if words.first().is_some_and(|name| name.eq_ignore_ascii_case(b"exec")) =>
+            {
+                self.session.multi = Multi::default();
+                let cause = cause.trim_start_matches("ERR ");
+                return Some(Reply::Error(format!(
+                    "EXECABORT Transaction discarded because of: {cause}"
+                )));
+            }
             call => call,
         };
         let queued = self.push(Queued { step: Step { database, words }, call });
@@ -82,9 +91,7 @@ impl Commands<'_> {
             Ok(
                 Call::Scan(_) | Call::Size | Call::Names(_) | Call::FlushDatabase | Call::FlushAll,
             ) => {
-                return Err(rejection::unsupported(
-                    "a transaction cannot list or flush a database",
-                ));
+                return Err(Reply::unsupported("a transaction cannot list or flush a database"));
             }
             Ok(Call::Session(Session::Select(selected))) => {
                 database = require_enabled(self.server, *selected)?

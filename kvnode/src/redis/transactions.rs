@@ -7,7 +7,7 @@ use kvredis::call::ScriptCall;
 use kvredis::multi::CrossTag;
 use kvredis::script::no_script;
 use kvredis::transaction::{Step, Transaction, Verdict};
-use kvredis::{Call, Reply, rejection, strings};
+use kvredis::{Call, Reply, strings};
 
 use super::errors::{all_parts, nonsense, of_error, of_refusal};
 use super::keys::{Keys, PARTS_AT_ONCE_MAX};
@@ -28,7 +28,7 @@ impl Transactions<'_> {
     pub fn require_level(self) -> Result<(), Reply> {
         let level = self.server.frontend.require_level(Level::ELEVENTH, "this command");
         level.map_err(|it| {
-            rejection::unsupported(format_args!("{}; run `kvctl upgrade finish`", it.detail))
+            Reply::unsupported(format_args!("{}; run `kvctl upgrade finish`", it.detail))
         })
     }
 
@@ -47,8 +47,13 @@ impl Transactions<'_> {
     /// Counts the keys of calls against the rate limits.
     pub fn admit<'c>(self, calls: impl Iterator<Item = &'c Call>) -> Result<(), Reply> {
         let uses = calls.flat_map(|call| {
-            let of = if call.writes() { Use::Write } else { Use::Read };
-            call.uses().into_iter().map(move |used| (&used.key[..], of))
+            call.uses().into_iter().flat_map(|used| {
+                // What a script does with its keys is not known yet.
+                let is_script = !used.reads && !used.writes;
+                let read = (used.reads || is_script).then_some(Use::Read);
+                let write = (used.writes || (is_script && call.writes())).then_some(Use::Write);
+                read.into_iter().chain(write).map(|of| (&used.key[..], of))
+            })
         });
         let admitted = self.server.transactions.admit(&uses.collect::<Vec<_>>());
         admitted.map_err(|error| of_error(&self.server.frontend, error))
@@ -56,8 +61,13 @@ impl Transactions<'_> {
 
     /// Caches the script of an `EVAL`, or turns an `EVALSHA` into an `EVAL`, because the leader may not have the script.
     pub async fn resolve(self, call: &Call, step: &mut Step) -> Result<(), Reply> {
-        let Call::Eval(eval) = call else { return Ok(()) };
         let scripts = &self.server.transactions;
+        let eval = match call {
+            Call::Eval(eval) => eval,
+            // A later command of the same transaction may need it.
+            Call::Scripts(ScriptCall::Load(script)) => return scripts.load_script(script).await,
+            _ => return Ok(()),
+        };
         match &eval.script {
             Ok(script) => scripts.load_script(script).await?,
             Err(id) => {
@@ -103,7 +113,7 @@ impl Transactions<'_> {
                 Verdict::Aborted => return Ok(None),
                 Verdict::Rejected(error) => return Err(error),
                 Verdict::Elsewhere(key) => {
-                    let admitted = service.admit(&[(&key, Use::Write)]);
+                    let admitted = service.admit(&[(&key, Use::Read), (&key, Use::Write)]);
                     admitted.map_err(|error| of_error(frontend, error))?;
                     transaction =
                         Transaction { anchor: Some(key), ..unanchored.ok_or_else(nonsense)? };

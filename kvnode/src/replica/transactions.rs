@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvapi::Consistency;
-use kvcore::Reply;
 use kvcore::partition::{Command, Record, Settled, Write, WriteOutcome, WriteResult};
+use kvcore::{Level, Reply};
 use kvredis::Context;
 use kvredis::multi::tag_of;
 use kvredis::transaction::{NotRun, Ran, Round, Transaction, Unreadable, Verdict};
@@ -176,7 +176,11 @@ impl LocalStore {
     }
 
     fn context(&self) -> Context {
-        Context { now_ms: self.clock.unix_ms(clock::now()), value_bytes_max: self.value_bytes_max }
+        Context {
+            now_ms: self.clock.unix_ms(clock::now()),
+            value_bytes_max: self.value_bytes_max,
+            level: Level::ELEVENTH,
+        }
     }
 
     /// A linearizable read from a blocking thread.

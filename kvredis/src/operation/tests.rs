@@ -12,17 +12,23 @@ const START_MS: u64 = 1_700_000_000_000;
 struct Store {
     state: PartitionState,
     rows: RecordMap,
+    /// How far the clock of the client's node is behind the partition's.
+    node_lag_ms: u64,
 }
 
 impl Store {
     fn new() -> Self {
         let mut state = PartitionState::default();
         state.advance_clock(START_MS);
-        Self { state, rows: RecordMap::default() }
+        Self { state, rows: RecordMap::default(), node_lag_ms: 0 }
     }
 
     fn context(&self) -> Context {
-        Context { now_ms: self.state.clock_ms, value_bytes_max: 100 }
+        Context {
+            now_ms: self.state.clock_ms - self.node_lag_ms,
+            value_bytes_max: 100,
+            level: Level::NEWEST,
+        }
     }
 
     fn read(&self, key: &[u8]) -> Option<Record> {
@@ -213,6 +219,22 @@ fn keys_expire_and_are_kept() {
         getex a pxat 1 -> "1"
         get a -> nil
         "#,
+    );
+}
+
+#[test]
+fn a_named_time_is_stored_exactly_although_the_leader_applies_it_later() {
+    let mut store = Store::new();
+    store.run("set a 1");
+    store.node_lag_ms = 3;
+    story(
+        &mut store,
+        "
+        pexpireat a 4000000000000 -> 1
+        pexpireat a 4000000000000 gt -> 0
+        set b 1 pxat 4000000000000 -> OK
+        pexpiretime b -> 4000000000000
+    ",
     );
 }
 

@@ -54,7 +54,7 @@ pub(super) fn ends_of_word(
         return ends_after_now(arguments, word, unit);
     }
     let at = unit.millis(number(word)?).filter(|at| *at > 0);
-    at.map(Ends::At).ok_or_else(|| invalid(arguments))
+    at.map(Ends::Exactly).ok_or_else(|| invalid(arguments))
 }
 
 pub(super) fn expire(arguments: &Arguments<'_>) -> Parsed {
@@ -97,7 +97,8 @@ fn change(arguments: &Arguments<'_>, unit: Unit, since: i64) -> Parsed {
     }
     let at = unit.millis(arguments.number(2)?).and_then(|millis| millis.checked_add(since));
     let at = at.ok_or_else(|| invalid(arguments))?;
-    on_key(arguments, Deed::Expire(Ends::At(at), rule))
+    let ends = if since == 0 { Ends::Exactly(at) } else { Ends::At(at) };
+    on_key(arguments, Deed::Expire(ends, rule))
 }
 
 pub(super) fn persist(arguments: &Arguments<'_>) -> Parsed {

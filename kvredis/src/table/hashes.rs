@@ -75,7 +75,11 @@ pub(super) fn hincrby(arguments: &Arguments<'_>) -> Parsed {
 }
 
 pub(super) fn hincrbyfloat(arguments: &Arguments<'_>) -> Parsed {
-    write(arguments, HashWrite::AddFloat(arguments.word(2), arguments.float(3)?))
+    let by = arguments.float(3)?;
+    if by.is_infinite() {
+        return Err(Reply::error("value is NaN or Infinity"));
+    }
+    write(arguments, HashWrite::AddFloat(arguments.word(2), by))
 }
 
 /// `HRANDFIELD key [count [WITHVALUES]]`

@@ -90,9 +90,7 @@ pub(super) fn copy(arguments: &Arguments<'_>) -> Parsed {
             b"db" => {
                 let Some(database) = options.next() else { return syntax() };
                 if number(database)? != i64::from(arguments.origin.database.number()) {
-                    return Err(Reply::error(
-                        "Copying to another database is not allowed in cluster mode",
-                    ));
+                    return Err(Reply::unsupported("COPY to another database"));
                 }
             }
             _ => return syntax(),

@@ -21,6 +21,7 @@ fn what_is_wrong_is_told_in_the_words_of_redis() {
         ("hset a f 1 g", "ERR wrong number of arguments for 'hset' command"),
         ("hrandfield a -9223372036854775808", "ERR value is out of range"),
         ("incrbyfloat a x", "ERR value is not a valid float"),
+        ("hincrbyfloat a f +inf", "ERR value is NaN or Infinity"),
         ("eval x -1", "ERR Number of keys can't be negative"),
         ("eval x 2 a", "ERR Number of keys can't be greater than number of args"),
         ("evalsha x 0", "NOSCRIPT No matching script. Please use EVAL."),

@@ -88,7 +88,11 @@ impl Executor<'_, '_> {
             Ok(call) if is_read_only && call.writes() => {
                 Ok(Reply::error("Write commands are not allowed from read-only scripts."))
             }
-            Ok(call) => self.command(call),
+            Ok(call) => match self.command(call)? {
+                // The size of a value is a limit too, and a script that exceeds a limit changes nothing.
+                error if is_too_long(&error) => Err(Stop::Rejected(error)),
+                reply => Ok(reply),
+            },
             Err(error) => Ok(error),
         }
     }
@@ -185,4 +189,9 @@ impl Executor<'_, '_> {
         }
         self.workspace.write(writes).map(Ok)
     }
+}
+
+fn is_too_long(reply: &Reply) -> bool {
+    let errors = [strings::TOO_LONG, strings::HASH_TOO_LONG];
+    matches!(reply, Reply::Error(text) if errors.iter().any(|error| text.contains(error)))
 }

@@ -60,7 +60,11 @@ impl Partition {
 
     fn prepare(&self, transactions: &[Transaction]) -> (Vec<Result<Verdict, NotRun>>, Vec<Write>) {
         let mut source = |key: &Bytes| Ok(self.read(key));
-        let context = Context { now_ms: self.state.clock_ms, value_bytes_max: 1 << 20 };
+        let context = Context {
+            now_ms: self.state.clock_ms,
+            value_bytes_max: 1 << 20,
+            level: kvcore::Level::NEWEST,
+        };
         let mut round = Round::new(context, &mut source);
         let ran = transactions.iter().map(|it| Ok(round.run(it, &mut Commands)?.verdict)).collect();
         (ran, round.into_batch())
@@ -141,6 +145,7 @@ fn a_transaction_that_is_stopped_leaves_nothing() {
     let large: Vec<_> = (0..5).map(|number| format!("setrange,{{t}}{number},1000000,x")).collect();
     let stopping = [
         "eval halt 0".to_owned(),
+        "eval setrange,{t}b,2000000,x 0".to_owned(),
         "eval get,other 0".to_owned(),
         format!("mget{keys}"),
         format!("eval {} 0", large.join(";")),

@@ -111,7 +111,8 @@ fn in_words(settings: &ClusterSettings, shown: Shown) -> String {
             after => format!("after a node has been down for {}", span(after)),
         };
         text.push_str(&entry("repair", &repair));
-        let voters = format!("{} voters, if there are enough nodes", settings.membership_voters);
+        let voters =
+            format!("up to {} voters in the membership service", settings.membership_voters);
         text.push_str(&entry("membership", &voters));
         let scrub = match settings.scrub_every_ms {
             0 => "off".to_owned(),
@@ -121,8 +122,9 @@ fn in_words(settings: &ClusterSettings, shown: Shown) -> String {
         if let timeout @ 1.. = settings.election_timeout_ms {
             text.push_str(&entry("election", &format!("after {timeout} ms without a leader")));
         }
-        let databases = if settings.redis_databases { "0 to 15" } else { "0 only" };
-        text.push_str(&entry("redis", &format!("databases {databases}")));
+        let databases =
+            if settings.redis_databases { "databases 0 to 15" } else { "only database 0" };
+        text.push_str(&entry("redis", databases));
     }
     text
 }
