@@ -29,7 +29,7 @@ run: setup programs
 	@scripts/run "$(CARGO_TARGET_DIR)/release" "$(DIR)"
 
 ## make test: run everything that CI runs.
-test: setup fmt-check mutants-check clippy deny alerts unit processes clients
+test: setup fmt-check mutants-check clippy deny alerts unit processes clients redis-libraries
 
 ## make check: check formatting and lints, and run the unit tests and a few seeds of the simulator.
 check: setup fmt-check

@@ -69,10 +69,8 @@ impl Level {
     /// The level since which leaders run Redis transactions and scripts, batches can check keys, and Redis databases
     /// can be enabled.
     pub const ELEVENTH: Self = Self(11);
-    /// The newest level that a release build supports.
-    pub const RELEASED: Self = Self::TENTH;
     /// The newest level that this program supports. It supports all earlier ones, too.
-    pub const NEWEST: Self = if cfg!(feature = "faults") { Self::ELEVENTH } else { Self::RELEASED };
+    pub const NEWEST: Self = Self::ELEVENTH;
 
     /// Its number.
     #[must_use]

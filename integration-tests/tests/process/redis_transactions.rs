@@ -5,9 +5,10 @@ mod stored;
 
 use anyhow::ensure;
 use integration_tests::cluster::ports::{self, Reservation};
-use integration_tests::cluster::{Cluster, ClusterOptions, find_program};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::plans::kvctl_ok;
 use integration_tests::redis::Redis;
+use integration_tests::wait::wait_for;
 use integration_tests::wire::Request;
 
 /// A spare node with a Redis port. It holds no data, so every command goes to another node.
@@ -27,14 +28,13 @@ impl Gateway {
     }
 }
 
-fn options() -> anyhow::Result<ClusterOptions> {
-    let program = Some(find_program("kvnode-faults", "KVNODE_FAULTS")?);
-    Ok(ClusterOptions { is_secure: false, program, ..ClusterOptions::default() })
+fn options() -> ClusterOptions {
+    ClusterOptions { is_secure: false, ..ClusterOptions::default() }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queued_commands_take_effect_together_or_not_at_all() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(options()?).await?;
+    let mut cluster = Cluster::start(options()).await?;
     let gateway = Gateway::add(&mut cluster, &[]).await?;
     let (mut redis, mut other) = (gateway.connect().await?, gateway.connect().await?);
     redis
@@ -53,6 +53,10 @@ async fn queued_commands_take_effect_together_or_not_at_all() -> anyhow::Result<
         DECRBY k 10 -> +QUEUED
         SET other 1 -> +QUEUED
         EXEC -> -CROSSSLOT...
+        MULTI -> +OK
+        DECRBY k 10 -> +QUEUED
+        EXEC now -> -EXECABORT...
+        CLIENT MAINT_NOTIFICATIONS ON -> -ERR unknown subcommand...
         MSET k 1 other 1 -> -CROSSSLOT...
         MGET k other -> [100, $-1]
         WATCH k -> +OK
@@ -79,14 +83,14 @@ async fn queued_commands_take_effect_together_or_not_at_all() -> anyhow::Result<
     ensure!(redis.pipeline(&["MULTI", "INCR k", "EXEC"]).await?[2] == "[:91]");
 
     let status = kvctl_ok(&cluster, &["status"]).await?;
-    ensure!(status.contains("rejected as unsupported: exec (1), lpush (1), mset (1)"), "{status}");
+    ensure!(status.contains("rejected commands: exec (1), lpush (1), mset (1)"), "{status}");
     cluster.finish()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_error_makes_a_client_repeat_what_took_effect() -> anyhow::Result<()> {
     // With one replica of each partition, a stopped node takes only some keys with it.
-    let mut cluster = Cluster::start_unfounded(options()?).await?;
+    let mut cluster = Cluster::start_unfounded(options()).await?;
     let nodes: Vec<_> = cluster.nodes().iter().map(|node| node.peer_address()).collect();
     kvctl_ok(
         &cluster,
@@ -148,7 +152,7 @@ async fn no_error_makes_a_client_repeat_what_took_effect() -> anyhow::Result<()>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_parallel_pipeline_keeps_the_order_of_replies_and_of_each_tag() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(options()?).await?;
+    let mut cluster = Cluster::start(options()).await?;
     let gateway = Gateway::add(&mut cluster, &["--redis-pipeline", "parallel"]).await?;
     let (mut lines, mut expected) = (Vec::new(), Vec::new());
     for key in 0..100 {
@@ -177,7 +181,7 @@ async fn a_parallel_pipeline_keeps_the_order_of_replies_and_of_each_tag() -> any
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_script_runs_through_any_node_and_changes_nothing_beyond_its_limits() -> anyhow::Result<()>
 {
-    let mut cluster = Cluster::start(options()?).await?;
+    let mut cluster = Cluster::start(options()).await?;
     let gateways = [Gateway::add(&mut cluster, &[]).await?, Gateway::add(&mut cluster, &[]).await?];
     let (mut one, mut other) = (gateways[0].connect().await?, gateways[1].connect().await?);
     let id = one.call(&["SCRIPT", "LOAD", "return redis.call('incr', KEYS[1])"]).await?;
@@ -193,6 +197,19 @@ async fn a_script_runs_through_any_node_and_changes_nothing_beyond_its_limits() 
         ))
         .await?;
     one.expect(&format!("EVALSHA {id} 1 n -> -NOSCRIPT...")).await?;
+
+    let load = "SCRIPT LOAD \"return redis.call('incr', KEYS[1])\"";
+    let replies = one.pipeline(&["MULTI", load, &format!("EVALSHA {id} 1 fresh"), "EXEC"]).await?;
+    ensure!(replies[3] == format!("[{id}, :1]"), "{replies:?}");
+
+    kvctl_ok(&cluster, &["limit", "set", "fresh", "--reads", "0"]).await?;
+    let limited = format!(
+        "EVALSHA {id} 1 fresh -> -ERR rate limited...\nCOPY fresh {{fresh}}2 -> -ERR rate limited..."
+    );
+    wait_for("the limit", READY_DEADLINE, async || {
+        one.expect(&limited).await.map_err(|it| it.to_string())
+    })
+    .await?;
 
     let endings = [
         ("while true do end", "-ERR"),
@@ -216,7 +233,7 @@ async fn a_script_runs_through_any_node_and_changes_nothing_beyond_its_limits() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_script_is_held_to_the_prefixes_of_its_token() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(ClusterOptions { is_secure: true, ..options()? }).await?;
+    let mut cluster = Cluster::start(ClusterOptions { is_secure: true, ..options() }).await?;
     let gateway = Gateway::add(&mut cluster, &[]).await?;
     let scopes = ["--read", "redis-db/1/app", "--write", "redis-db/1/app"];
     let token = kvctl_ok(&cluster, &[&["token", "create", "app"], &scopes[..]].concat()).await?;

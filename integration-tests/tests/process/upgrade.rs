@@ -29,7 +29,7 @@ use crate::identities::{EXIT_FENCED, check_fenced};
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 /// Exit code of a node whose data directory belongs to an upgraded cluster.
 const EXIT_NEWER_LEVEL: i32 = 14;
-const NEWEST: u8 = Level::RELEASED.get();
+const NEWEST: u8 = Level::NEWEST.get();
 /// Large enough for the store to treat a value as large.
 const LARGE_VALUE_BYTES: usize = 64 << 10;
 

@@ -100,7 +100,7 @@ async fn kill_leader(cluster: &Cluster, shared: &Shared) -> anyhow::Result<()> {
 }
 
 async fn count_through_faults(method: Method) -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(options()?).await?;
+    let mut cluster = Cluster::start(options()).await?;
     let gateway = Gateway::add(&mut cluster, &[]).await?;
     // The heavy node takes over nearly all replicas of its zone.
     cluster.add_spare_with("z2", &["--weight", "20"]).await?;

@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use integration_tests::cluster::{
-    Cluster, ClusterOptions, NO_PREVIOUS_PROGRAM, READY_DEADLINE, previous_program,
+    Cluster, ClusterOptions, NO_PREVIOUS_PROGRAM, READY_DEADLINE, find_program, previous_program,
 };
 use integration_tests::plans::{kvctl, kvctl_ok};
 use integration_tests::skip::skip;
@@ -13,7 +13,7 @@ use super::{Gateway, options};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_database_has_its_own_keys_and_database_0_is_not_flushed_by_accident()
 -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(options()?).await?;
+    let mut cluster = Cluster::start(options()).await?;
     let mut redis = Gateway::add(&mut cluster, &[]).await?.connect().await?;
     redis
         .expect(
@@ -53,7 +53,7 @@ async fn each_database_has_its_own_keys_and_database_0_is_not_flushed_by_acciden
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hashes_survive_backup_export_and_mirror() -> anyhow::Result<()> {
-    let (mut from, mut to) = (Cluster::start(options()?).await?, Cluster::start(options()?).await?);
+    let (mut from, mut to) = (Cluster::start(options()).await?, Cluster::start(options()).await?);
     let mut redis = Gateway::add(&mut from, &[]).await?.connect().await?;
     redis.send(&[b"HSET", b"h", b"name", b"Ada", b"raw", b"\xff"]).await?;
     ensure!(redis.reply().await? == ":2");
@@ -82,11 +82,11 @@ async fn hashes_survive_backup_export_and_mirror() -> anyhow::Result<()> {
 async fn an_upgraded_cluster_enables_databases_only_if_no_key_is_in_the_way() -> anyhow::Result<()>
 {
     let Some(old) = previous_program() else { return skip(NO_PREVIOUS_PROGRAM) };
-    let mut cluster = Cluster::start(ClusterOptions { program: Some(old), ..options()? }).await?;
+    let mut cluster = Cluster::start(ClusterOptions { program: Some(old), ..options() }).await?;
     let gateway = Gateway::add(&mut cluster, &[]).await?;
     for (index, node) in cluster.nodes().iter().enumerate() {
         node.kill()?;
-        node.set_program(&options()?.program.unwrap_or_default());
+        node.set_program(&find_program("kvnode", "KVNODE")?);
         cluster.restart(index).await?;
     }
     cluster.wait_ready().await?;
