@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
-use integration_tests::plans::{finish, kvctl, kvctl_ok, serve};
+use integration_tests::plans::{finish, kvctl, kvctl_ok, kvctl_through, serve};
 use integration_tests::wait::wait_for;
 
 /// Partitions that a node of the story shares with a node of another zone, or none.
@@ -26,6 +26,23 @@ async fn complaints(cluster: &Cluster) -> anyhow::Result<(Vec<String>, Option<i3
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     let failed = text.lines().filter_map(|line| line.strip_prefix("FAIL"));
     Ok((failed.map(|line| line.trim().to_owned()).collect(), output.status.code()))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_just_registered_is_listed_with_its_report() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(ClusterOptions::default()).await?;
+    for _ in 0..3 {
+        let spare = cluster.add_spare_with("z1", &[]).await?;
+        // Newest first: a spare hears of the next one later than the members of the membership service do.
+        for asked in (0..spare).rev() {
+            let output = kvctl_through(&[cluster.node(asked)], &["status", "-o", "json"]).await?;
+            let status: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+            let nodes = status["cluster"]["nodes"].as_array().context("no nodes")?;
+            let reported = nodes.iter().filter(|node| node["info"].is_object()).count();
+            ensure!(reported == spare + 1, "{status}");
+        }
+    }
+    cluster.finish()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -69,10 +69,20 @@ pub async fn status(
     Params(params): Params<ReplicasParams>,
 ) -> Result<Json<ClusterStatus>, Refusal> {
     let service = app.admin();
-    let deadline = Instant::now() + REPORT_TIMEOUT;
-    let (view, reports) = tokio::join!(service.newest_view(), service.reports(true, deadline));
-    let view = view.ok_or_else(not_initialised)?;
+    let (view, reports) = view_and_reports(service).await?;
     Ok(Json(status_of(service, &view, &reports, params.replicas).await))
+}
+
+/// The newest view, and the reports of its nodes.
+pub async fn view_and_reports(service: &dyn AdminService) -> Result<(Arc<View>, Reports), Refusal> {
+    let collect = || service.reports(true, Instant::now() + REPORT_TIMEOUT);
+    let known = service.view();
+    // Concurrently: without a majority, both wait for their timeouts.
+    let (view, reports) = tokio::join!(service.newest_view(), collect());
+    let view = view.ok_or_else(not_initialised)?;
+    let was_asked = |node: &_| known.as_ref().is_some_and(|it| it.state.nodes.contains_key(node));
+    let reports = if view.state.nodes.keys().all(was_asked) { reports } else { collect().await };
+    Ok((view, reports))
 }
 
 /// The cluster's status by what nodes report. If it is not upgraded, they are asked what they support.

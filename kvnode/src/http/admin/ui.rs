@@ -19,7 +19,7 @@ use serde::Deserialize;
 use tokio::sync::Mutex;
 use webui::{Asset, Cluster, Located, Page, Question, SCRIPT, STYLE};
 
-use super::cluster::status_of;
+use super::cluster::{status_of, view_and_reports};
 use crate::control::commands;
 use crate::frontend::auth::Need;
 use crate::frontend::rejection::{Refusal, not_initialised, refuse};
@@ -166,13 +166,12 @@ async fn look(app: &App) -> Result<Arc<Cluster>, Refusal> {
 async fn look_now(app: &App) -> Result<Cluster, Refusal> {
     let service = app.admin();
     let deadline = Instant::now() + REPORT_TIMEOUT;
-    let (view, reports, hot_keys, traffic) = tokio::join!(
-        service.newest_view(),
-        service.reports(true, deadline),
+    let (seen, hot_keys, traffic) = tokio::join!(
+        view_and_reports(service),
         service.hot_keys(true, deadline),
         service.answered_lately(deadline),
     );
-    let view = view.ok_or_else(not_initialised)?;
+    let (view, reports) = seen?;
     let status = status_of(service, &view, &reports, false).await;
     let draft = match view.state.draft.is_empty() {
         true => None,
