@@ -408,7 +408,7 @@ fn digests(told: &Migrations) -> Line {
                 moved.stage == MoveStage::Done && moved.lose.is_some() && moved.gain.is_some();
             if swapped && moved.after_swap.is_none() && !spoken_for.contains(&moved.partition) {
                 let detail = format!(
-                    "partition {} was not verified after plan {}",
+                    "the checksums of partition {} were not compared after plan {}",
                     moved.partition, plan.id
                 );
                 complaints.push((Verdict::Fail, detail));
@@ -419,11 +419,13 @@ fn digests(told: &Migrations) -> Line {
     let fine = match (compared, left) {
         (0, 0) => "no replicas have moved, so there are no checksums to compare".to_owned(),
         (compared, 0) => format!("all replicas matched after {}", count(compared, "move")),
-        (0, left) => format!("{} not verified yet", count(left, "move")),
+        (0, left) => {
+            format!("the final checksums of {} are still to be compared", count(left, "move"))
+        }
         (compared, left) => {
             format!(
-                "{compared} of {} verified, no mismatches; {left} pending",
-                count(compared + left, "move")
+                "all replicas matched after {}; the final checksums of {left} more are still to be compared",
+                count(compared, "move")
             )
         }
     };

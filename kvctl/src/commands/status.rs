@@ -191,13 +191,18 @@ fn plan_lines(status: &ClusterStatus) -> String {
     let Some(plan) = &status.plan else { return text };
     let what = if plan.changes.is_empty() { plan.kind.clone() } else { plan.changes.join(", ") };
     let paused = if plan.paused { ", paused" } else { "" };
-    let stages: Vec<String> =
-        plan.stages.iter().map(|(stage, count)| format!("{count} {stage}")).collect();
+    let describe = |(stage, count): (&MoveStage, &u32)| match stage {
+        MoveStage::Blocked if plan.phase == PlanPhase::Published => {
+            format!("{count} copied but unable to finish")
+        }
+        _ => format!("{count} {stage}"),
+    };
+    let stages: Vec<String> = plan.stages.iter().map(describe).collect();
     let phase = match plan.phase {
         PlanPhase::Published if plan.stages.contains_key(&MoveStage::Swapping) => {
             "taking effect".to_owned()
         }
-        PlanPhase::Published => "in effect".to_owned(),
+        PlanPhase::Published => "published and in effect".to_owned(),
         phase => phase.to_string(),
     };
     let (id, stages) = (plan.id, stages.join(", "));

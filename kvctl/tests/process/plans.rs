@@ -71,8 +71,8 @@ NODE  ZONE  REPLICAS  PRIMARIES  DATA               FREE DISK AFTER
 n1    z1    16 -> 8   6 -> 2     16.00 -> 8.00 MiB  ?
 n4    z1    0 -> 8    0 -> 4     0 B -> 8.00 MiB    56.00 MiB (43%)
 
-FROM  TO  REPLICAS  DATA
-n1    n4  8         8.00 MiB
+OLD OWNER  NEW OWNER  REPLICAS  DATA
+n1         n4         8         8.00 MiB
 
 warning      zone z2 holds more (uneven-zones)
 warning      no response from n3, so the sizes above may be too low

@@ -11,13 +11,13 @@ use kvcore::GroupId;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, PlanProposal};
 use kvcore::decisions::eviction::{Eviction, EvictionTimers};
 use migration::PlanKind;
-use placement::{Change, NodeId};
+use placement::{Change, NodeId, PlanRefusal};
 
 use crate::core_handle::groups::GroupTable;
 use crate::observability::alarms::{Alarms, Standing};
 use crate::router::Router;
 use crate::runtime::clock;
-use crate::status::draft::prepare;
+use crate::status::draft::{DraftRefusal, prepare};
 use crate::status::node_report::Reporter;
 use crate::status::plans::{name_of, with_names};
 use crate::status::words::all_of;
@@ -81,7 +81,7 @@ impl Evictor {
             let view = Arc::clone(view);
             tokio::task::spawn_blocking(move || prepare(&view, &changes, reports)).await
         };
-        let prepared = made.map_err(|error| error.to_string())?.map_err(|it| it.to_string())?;
+        let prepared = made.map_err(|error| error.to_string())?.map_err(explain)?;
         let order = PlanProposal::of(&prepared.plan, clock::wall_ms());
         let order = PlanProposal { kind: PlanKind::Repair, ..order };
         let command = ClusterCommand::Apply(Box::new(order));
@@ -117,6 +117,22 @@ impl Evictor {
         if self.alarms.set_standing(Standing::Unrepaired, Some(detail.clone())) {
             tracing::warn!(node = %names, "{detail}");
         }
+    }
+}
+
+/// Why the rules reject an eviction, in terms of what the cluster lacks.
+fn explain(refusal: DraftRefusal) -> String {
+    match refusal {
+        DraftRefusal::Rule(PlanRefusal::ZoneCover { zones_lost, .. }) if !zones_lost.is_empty() => {
+            let zones = all_of(zones_lost.iter().map(ToString::to_string));
+            format!("no other node in zone {zones} can take over the replicas")
+        }
+        DraftRefusal::Rule(PlanRefusal::Redundancy { nodes_left, replication_factor, .. }) => {
+            format!(
+                "each partition needs {replication_factor} nodes, and the cluster has only {nodes_left} others"
+            )
+        }
+        refusal => refusal.to_string(),
     }
 }
 

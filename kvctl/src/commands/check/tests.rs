@@ -243,7 +243,7 @@ fn a_move_without_a_comparison_fails_unless_a_later_plan_speaks_for_its_partitio
     let forgotten = told(&[finished(2, 6, true), finished(1, 5, false)]);
     assert_eq!(
         seen(&digests(&forgotten)),
-        (Verdict::Fail, "partition 5 was not verified after plan 1")
+        (Verdict::Fail, "the checksums of partition 5 were not compared after plan 1")
     );
 }
 
@@ -255,10 +255,19 @@ fn moves_that_were_not_compared_yet_are_not_said_to_agree() {
         (Verdict::Pass, "no replicas have moved, so there are no checksums to compare")
     );
     let moving = told(&[plan(1, "moving", json!([a_move(5, "copying", false)]))]);
-    assert_eq!(seen(&digests(&moving)), (Verdict::Pass, "1 move not verified yet"));
+    assert_eq!(
+        seen(&digests(&moving)),
+        (Verdict::Pass, "the final checksums of 1 move are still to be compared")
+    );
     let half = json!([a_move(5, "serving", true), a_move(6, "serving", false)]);
     let line = digests(&told(&[plan(1, "published", half)]));
-    assert_eq!(seen(&line), (Verdict::Pass, "1 of 2 moves verified, no mismatches; 1 pending"));
+    assert_eq!(
+        seen(&line),
+        (
+            Verdict::Pass,
+            "all replicas matched after 1 move; the final checksums of 1 more are still to be compared"
+        )
+    );
 }
 
 #[test]
