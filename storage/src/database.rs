@@ -11,7 +11,7 @@ use rocksdb::{ColumnFamily, DB, ReadOptions, ReadTier, WriteOptions};
 use super::blobs::Blobs;
 use super::boot;
 use super::census::Census;
-use super::compaction;
+use super::compaction::{self, WriteRate};
 use super::damage;
 use super::error::{Damage, OpenError, StorageError, is_in_the_data};
 use super::fatal::store_failed;
@@ -54,6 +54,7 @@ pub(super) struct Inner {
     /// Ranges that were deleted and whose space is still to be given back.
     pub(super) to_reclaim: Mutex<Vec<Deleted>>,
     pub(super) compactions: compaction::Shared,
+    pub(super) write_rate: WriteRate,
     pub(super) blobs: Blobs,
     pub(super) census: Mutex<Census>,
     /// Names of table files with a damaged block.
@@ -100,7 +101,8 @@ impl Database {
             prepare_logs(&directory)?;
         }
         let known_damage = damage::known(path);
-        let db = open_engine(&directory, &settings, known_damage.is_empty())?;
+        let write_rate = WriteRate::new(settings.compaction_bytes_per_second);
+        let db = open_engine(&directory, &settings, &write_rate, known_damage.is_empty())?;
         let identity = match identity::load(&db).map_err(bad_value)? {
             Some(identity) => identity,
             None if directory.fresh => {
@@ -140,6 +142,7 @@ impl Database {
                 syncing: Mutex::new(()),
                 to_reclaim: Mutex::default(),
                 compactions: compaction::Shared::default(),
+                write_rate,
                 blobs: Blobs::new(directory.level()),
                 census: Mutex::default(),
                 damaged: Mutex::new(known_damage.clone()),
@@ -245,14 +248,16 @@ fn prepare_logs(directory: &Directory) -> Result<(), OpenError> {
 fn open_engine(
     directory: &Directory,
     settings: &StorageSettings,
+    write_rate: &WriteRate,
     compacts: bool,
 ) -> Result<DB, OpenError> {
     let (path, store) = (&directory.path, directory.store());
     let io = |source| OpenError::Io { what: "opening data directory", path: path.clone(), source };
     let level = directory.level();
-    let open = |settings: &StorageSettings, compacts| {
+    let open = |write_rate: &WriteRate, compacts| {
         let mut options = options::database(settings, directory.fresh)?;
         trash::postpone_deletions(&mut options)?;
+        write_rate.govern(&mut options);
         DB::open_cf_descriptors(&options, &store, options::families(settings, compacts, level)?)
     };
     let inspect = || {
@@ -282,10 +287,9 @@ fn open_engine(
     }
     if settings.compaction_bytes_per_second > 0 && !directory.fresh {
         // Opening flushes what the write-ahead log holds, which the limit would stretch to minutes.
-        let unlimited = StorageSettings { compaction_bytes_per_second: 0, ..settings.clone() };
-        drop(open(&unlimited, false).map_err(refusal)?);
+        drop(open(&WriteRate::new(0), false).map_err(refusal)?);
     }
-    open(settings, compacts).map_err(refusal)
+    open(write_rate, compacts).map_err(refusal)
 }
 
 impl std::fmt::Debug for Database {

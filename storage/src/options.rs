@@ -104,13 +104,8 @@ pub(super) fn database(
     // RocksDB gives a quarter of them, at least one, to flushes.
     options.set_max_background_jobs(settings.background_jobs);
     options.set_max_subcompactions(1);
-    if settings.compaction_bytes_per_second > 0 {
-        const REFILL_MICROSECONDS: i64 = 100_000;
-        /// Compactions go before flushes once in so many times.
-        const FAIRNESS: i32 = 10;
-        let rate = i64::try_from(settings.compaction_bytes_per_second).unwrap_or(i64::MAX);
-        options.set_ratelimiter(rate, REFILL_MICROSECONDS, FAIRNESS);
-    }
+    // RocksDB's default, which it would otherwise take from the rate limiter.
+    options = options.get_options_from_string("delayed_write_rate=16777216")?;
     // RocksDB never reads ahead in blob files, so a scan would wait for the disk once for each large value. The kernel
     // does, where it sees sequential reads, unless it is told that they are random.
     options.set_advise_random_on_open(false);

@@ -54,8 +54,8 @@ impl Database {
 
     /// Gives the space back of what was deleted. Blocks for as long as the compaction of what is
     /// left takes. Stops between two compactions when `go_on` says no; the rest waits for the next
-    /// call. `go_on` is told the bytes of table files that the compaction before has rewritten, and may wait.
-    pub fn reclaim_deleted(&self, mut go_on: impl FnMut(u64) -> bool) {
+    /// call. [`Database::pace_reclaiming`] sets their rate.
+    pub fn reclaim_deleted(&self, mut go_on: impl FnMut() -> bool) {
         // What a read point still sees stays on disk. Later ones do not see it, however many there are.
         let is_unseen = |deleted: &mut Deleted| !self.inner.readers.any_before(deleted.at);
         let mut taken: Vec<Deleted> = self.to_reclaim().extract_if(.., is_unseen).collect();
@@ -66,10 +66,8 @@ impl Database {
         let leftover_max = if self.has_blobs() { 0 } else { LEFTOVER_BYTES_MAX };
         taken.retain(|deleted| self.table_bytes(deleted.family, &deleted.range) > leftover_max);
         let is_sound = self.damaged_files().is_empty();
-        let mut compacted = 0;
         for joined in self.joined(taken) {
-            if is_sound && go_on(std::mem::take(&mut compacted)) {
-                compacted = self.table_bytes(joined.family, &joined.span);
+            if is_sound && go_on() {
                 // Of a log, whole files must not go: a later replica of its group may have written there.
                 self.compact(joined.family, &joined.span, None);
             } else {
@@ -82,7 +80,7 @@ impl Database {
     /// Gives back all the space that there is to be had, also that of the write-ahead log, as a node
     /// does that has left: nothing else would do it while the node is not running.
     pub fn give_all_space_back(&self) {
-        self.reclaim_deleted(|_| true);
+        self.reclaim_deleted(|| true);
         for family in Family::ALL {
             let handle = self.family(family);
             if let Err(error) = self.inner.db.flush_cf(handle) {

@@ -108,7 +108,8 @@ fn periods(run: &Run, cluster: &Cluster) -> Result<Vec<Period>> {
     let backup = backups.path().join("backup");
     // The clients connect, and idle partitions wake.
     run.sleep(run.sizes.quiet)?;
-    period("control", &|| wait(run.session.results.effort.calm))?;
+    // As long as the periods after a move, so that it has as many flushes in it.
+    period("control", &|| wait(run.sizes.aftermath))?;
     period("scrub", &|| cluster.kvctl(&["scrub"]).map(|_| None))?;
     period("join", &apply)?;
     period("after the join", &|| wait(run.sizes.aftermath))?;

@@ -224,9 +224,7 @@ impl Workshop {
             if deleted_at.is_some_and(|at: Instant| is_quiet || at.elapsed() >= TIDY_WITHIN) {
                 deleted_at = None;
                 let mut is_first = true;
-                self.database.reclaim_deleted(|compacted| {
-                    let is_wanted = || jobs.is_empty() && !self.is_stopping();
-                    self.core.pacer().pace_thread(compacted, is_wanted);
+                self.database.reclaim_deleted(|| {
                     let has_turn = std::mem::take(&mut is_first) || jobs.is_empty();
                     has_turn && !self.is_stopping()
                 });

@@ -71,8 +71,9 @@ pub(super) async fn watch_disk(
     }
 }
 
-/// Tells the core how close the store is to stalling writes.
+/// Tells the core how close the store is to stalling writes, and paces the reclaiming of space while all is well.
 pub(super) async fn watch_pressure(
+    disk: Arc<DiskGuard>,
     database: Database,
     core: CoreHandle,
     mut synced: watch::Receiver<()>,
@@ -80,12 +81,18 @@ pub(super) async fn watch_pressure(
     let mut told = Pressure::default();
     loop {
         let database = database.clone();
-        let look = tokio::task::spawn_blocking(move || database.pressure().if_felt());
-        let Ok(pressure) = look.await else { return };
+        let may_wait = told == Pressure::default() && disk.room() == DiskRoom::Enough;
+        let rate = core.pacer().share().filter(|_| may_wait);
+        let look = move || (database.pressure().if_felt(), database.pace_reclaiming(rate));
+        let Ok((pressure, paced)) = tokio::task::spawn_blocking(look).await else { return };
+        if paced > 0 {
+            // The store has done the waiting.
+            let _ = core.pacer().charge(paced);
+        }
         if std::mem::replace(&mut told, pressure) != pressure {
             core.deliver(Event::StorePressure(pressure)).await;
         }
-        pause(&mut synced, told == Pressure::default()).await;
+        pause(&mut synced, told == Pressure::default() && paced == 0).await;
     }
 }
 

@@ -287,7 +287,7 @@ impl Node {
         tasks.spawn(keeper.run());
         tasks.spawn(core.pacer().clone().run());
         tasks.spawn(watch_disk(Arc::clone(&disk), database.clone(), core.clone(), synced.clone()));
-        tasks.spawn(watch_pressure(database.clone(), core.clone(), synced));
+        tasks.spawn(watch_pressure(Arc::clone(&disk), database.clone(), core.clone(), synced));
         let repairer = Evictor {
             view: local.view().clone(),
             groups: groups.clone(),

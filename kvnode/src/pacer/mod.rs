@@ -71,6 +71,13 @@ impl Pacer {
         control.charge(bytes, Instant::now())
     }
 
+    /// The rate in bytes per second for work that is limited elsewhere and charged afterwards; none without clients.
+    /// It is half of all, so that other work still gets its turn.
+    #[must_use]
+    pub fn share(&self) -> Option<u64> {
+        self.control().limit(Instant::now()).map(|rate| (rate / 2.0) as u64)
+    }
+
     /// Charges bytes, and waits in a task.
     pub async fn pace(&self, bytes: u64) {
         let pause = self.charge(bytes);

@@ -6,6 +6,7 @@
 mod blob_gc;
 mod compactor;
 mod deletions;
+mod rate;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -20,6 +21,10 @@ use super::keys::{Family, KeyRange};
 use deletions::Deletions;
 
 pub use compactor::Compactor;
+pub(crate) use rate::WriteRate;
+
+/// With so many files in level 0, compactions are behind and are not paced.
+const LEVEL0_BEHIND: u64 = 8;
 
 /// How far the last compaction that an operator requested has come.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -71,10 +76,27 @@ impl Database {
         self.compaction_work().requested.clone()
     }
 
+    /// Limits the compactions that reclaim space to so many bytes per second; to be called several times a second.
+    /// Returns the bytes that they have written at a limit since the last call.
+    ///
+    /// The limit does not apply during a flush, while level 0 is behind, or to a compaction that an operator requested.
+    pub fn pace_reclaiming(&self, bytes_per_second: Option<u64>) -> u64 {
+        let is_urgent = |family| {
+            self.property(family, "rocksdb.num-immutable-mem-table") > 0
+                || self.property(family, "rocksdb.num-files-at-level0") >= LEVEL0_BEHIND
+        };
+        let may_wait = |_: &u64| {
+            let is_requested = self.compaction_work().requested.running;
+            !is_requested && !self.is_stopping() && !Family::ALL.into_iter().any(is_urgent)
+        };
+        self.inner.write_rate.set_pace(bytes_per_second.filter(may_wait))
+    }
+
     /// Interrupts the compactions of this module, and lets no more begin: the node is stopping.
     #[expect(unsafe_code, reason = "the wrapper has no call for this")]
     pub fn stop_compactions(&self) {
         self.inner.compactions.is_stopping.store(true, Ordering::Relaxed);
+        self.inner.write_rate.set_pace(None);
         // SAFETY: the store is open while `self` lives, and the call may come from any thread.
         unsafe { ffi::rocksdb_disable_manual_compaction(self.inner.db.as_raw_ptr()) }
     }
@@ -113,6 +135,7 @@ impl Database {
         /// `BlobGarbageCollectionPolicy::kForce`.
         const FORCE: i32 = 0;
         let KeyRange { from, to } = range;
+        let _reclaiming = self.inner.write_rate.reclaiming();
         // SAFETY: the options live from here to the end of the block. The store and its column family are open
         // while `self` lives, and each key is passed with its length.
         unsafe {

@@ -199,6 +199,31 @@ fn damage_to_a_deleted_value_does_not_hold_up_garbage_collection() {
 }
 
 #[test]
+fn reclaiming_follows_its_pace_unless_an_operator_requested_it() {
+    let mut store = Tended::at(Level::NEWEST);
+    let database = store.fixture.database.clone();
+    store.fill(&[1]);
+    store.delete((0..LARGE).step_by(2));
+    store.fixture.flush();
+    // At this pace, the 20 MiB of live values would take minutes.
+    database.pace_reclaiming(Some(64 << 10));
+    std::thread::scope(|scope| {
+        let reclaiming = scope.spawn(|| store.idle());
+        let (mut paced, mut slow_looks) = (0, 0);
+        while slow_looks < 10 {
+            assert!(!reclaiming.is_finished(), "it ended after {paced} paced bytes");
+            std::thread::sleep(Duration::from_millis(20));
+            let bytes = database.pace_reclaiming(Some(64 << 10));
+            slow_looks += u32::from((1..64 << 10).contains(&bytes));
+            paced += bytes;
+        }
+        database.start_compaction();
+        database.pace_reclaiming(Some(64 << 10));
+    });
+    store.shrinks_to(25);
+}
+
+#[test]
 fn a_requested_compaction_reports_its_progress_and_the_space_that_it_freed() {
     let mut store = Tended::at(Level::NEWEST);
     let database = store.fixture.database.clone();

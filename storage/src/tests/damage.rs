@@ -532,10 +532,10 @@ fn a_damaged_file_of_a_copy_that_ended_is_not_read_again_and_the_store_goes_on()
         // A verification reads while the replica ends.
         let point = database.read_point();
         database.delete_generation(PARTITION, Generation(2)).unwrap();
-        database.reclaim_deleted(|_| true);
+        database.reclaim_deleted(|| true);
         assert!(database.has_deleted(), "the files are still read");
         drop(point);
-        database.reclaim_deleted(|_| true);
+        database.reclaim_deleted(|| true);
         assert!(!database.has_deleted());
         let rotten = copy.path().join("db").join(table.file_name().unwrap());
         assert!(!rotten.exists(), "{table:?} is still there");

@@ -94,7 +94,7 @@ fn a_read_point_does_not_keep_what_was_deleted_before_it() {
     sweep(&fixture.database, PARTITION, Generation(1)).unwrap();
     let _later = fixture.database.read_point();
     drop(earlier);
-    fixture.database.reclaim_deleted(|_| true);
+    fixture.database.reclaim_deleted(|| true);
     assert!(!fixture.database.has_deleted());
     wait_until_small(fixture.directory.path(), EMPTY_MAX);
 }
@@ -108,7 +108,7 @@ fn a_sweep_that_a_crash_prevented_happens_at_the_next_start() {
     let directory = fixture.crash();
     let (database, boot): (Database, _) = open(directory.path());
     assert_eq!(boot.replicas[0].generation_max, Generation(3));
-    database.reclaim_deleted(|_| true);
+    database.reclaim_deleted(|| true);
     wait_until_small(directory.path(), EMPTY_MAX);
 }
 
@@ -125,7 +125,7 @@ fn what_lies_between_swept_generations_stays_also_when_space_is_given_back_later
     }
     drop(point);
     for has_time in [false, true] {
-        fixture.database.reclaim_deleted(|_| has_time);
+        fixture.database.reclaim_deleted(|| has_time);
         let stays = fixture.database.get(PARTITION, Generation(2), b"stays").unwrap();
         assert!(stays.is_some(), "time to give space back: {has_time}");
     }
@@ -168,11 +168,11 @@ fn an_ended_replicas_log_gives_its_space_back() {
 
     let directory = fixture.crash();
     fixture.database.reclaim_log(group());
-    fixture.database.reclaim_deleted(|_| true);
+    fixture.database.reclaim_deleted(|| true);
     wait_until_small(fixture.directory.path(), EMPTY_MAX);
 
     // The same if the process ended in between.
     let (database, _) = open(directory.path());
-    database.reclaim_deleted(|_| true);
+    database.reclaim_deleted(|| true);
     wait_until_small(directory.path(), EMPTY_MAX);
 }

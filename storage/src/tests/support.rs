@@ -252,7 +252,7 @@ pub fn sweep(
     generation: Generation,
 ) -> Result<(), StorageError> {
     database.delete_generation(partition, generation)?;
-    database.reclaim_deleted(|_| true);
+    database.reclaim_deleted(|| true);
     Ok(())
 }
 
