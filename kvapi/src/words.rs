@@ -76,6 +76,13 @@ impl PlanPreview {
         if !self.silent.is_empty() {
             let names = self.silent.join(", ");
             cautions.push(format!("no response from {names}, so the sizes above may be too low"));
+            let holds_data =
+                |name: &String| self.nodes.iter().all(|it| it.node != *name || it.copies_after > 0);
+            if self.silent.iter().any(holds_data) {
+                cautions.push(
+                    "the redundancy above counts replicas on nodes that do not respond".to_owned(),
+                );
+            }
         }
         cautions
     }

@@ -163,7 +163,7 @@ async fn a_node_that_comes_and_goes_moves_nothing_and_without_a_place_for_copies
     })
     .await?;
     ensure!(told.contains("n3") && told.contains("kvctl join"), "{told}");
-    ensure!(told.contains("each partition needs 3 nodes"), "{told}");
+    ensure!(told.contains("has no other node"), "{told}");
     cluster.add_spare("z3").await?;
     wait_for("the alarm to name the spare", READY_DEADLINE, async || {
         let check = kvctl(&cluster, &["check"]).await.map_err(|error| error.to_string())?;

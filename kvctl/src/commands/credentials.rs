@@ -86,7 +86,10 @@ pub fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failure> {
         Command::Add { place, node } => {
             let credentials = Credentials::at(&place.path(globals));
             credentials.add(node)?;
-            note("Copy the new node's directory to that node. The cluster's endpoints are now:");
+            note(
+                "Copy the new node's subdirectory to its server, and start the node with \
+                 `--credentials PATH_OF_COPY`.\nThe cluster's endpoints are now:",
+            );
             print_endpoints(&credentials)
         }
         Command::Renew { place, names, new_authority, retire_authority } => {

@@ -192,8 +192,8 @@ fn plan_lines(status: &ClusterStatus) -> String {
     let what = if plan.changes.is_empty() { plan.kind.clone() } else { plan.changes.join(", ") };
     let paused = if plan.paused { ", paused" } else { "" };
     let describe = |(stage, count): (&MoveStage, &u32)| match stage {
-        MoveStage::Blocked if plan.phase == PlanPhase::Published => {
-            format!("{count} copied but unable to finish")
+        MoveStage::Blocked if plan.grace_ends_at.is_some() => {
+            format!("{count} copied and waiting for a node (see `kvctl migrate why`)")
         }
         _ => format!("{count} {stage}"),
     };

@@ -71,11 +71,12 @@ NODE  ZONE  REPLICAS  PRIMARIES  DATA               FREE DISK AFTER
 n1    z1    16 -> 8   6 -> 2     16.00 -> 8.00 MiB  ?
 n4    z1    0 -> 8    0 -> 4     0 B -> 8.00 MiB    56.00 MiB (43%)
 
-OLD OWNER  NEW OWNER  REPLICAS  DATA
-n1         n4         8         8.00 MiB
+FROM  TO  REPLICAS  DATA
+n1    n4  8         8.00 MiB
 
 warning      zone z2 holds more (uneven-zones)
 warning      no response from n3, so the sizes above may be too low
+warning      the redundancy above counts replicas on nodes that do not respond
 during plan  any one node can fail without interrupting the service
 ";
 

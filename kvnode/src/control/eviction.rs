@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvcore::GroupId;
-use kvcore::cluster::{ClusterCommand, ClusterOutcome, PlanProposal};
+use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal, PlanProposal};
 use kvcore::decisions::eviction::{Eviction, EvictionTimers};
 use migration::PlanKind;
-use placement::{Change, NodeId, PlanRefusal};
+use placement::{Change, NodeId};
 
 use crate::core_handle::groups::GroupTable;
 use crate::observability::alarms::{Alarms, Standing};
 use crate::router::Router;
 use crate::runtime::clock;
-use crate::status::draft::{DraftRefusal, prepare};
+use crate::status::draft::prepare;
 use crate::status::node_report::Reporter;
 use crate::status::plans::{name_of, with_names};
 use crate::status::words::all_of;
@@ -81,11 +81,16 @@ impl Evictor {
             let view = Arc::clone(view);
             tokio::task::spawn_blocking(move || prepare(&view, &changes, reports)).await
         };
-        let prepared = made.map_err(|error| error.to_string())?.map_err(explain)?;
+        let prepared = made
+            .map_err(|error| error.to_string())?
+            .map_err(|refusal| explain(refusal.rule(), refusal.to_string()))?;
         let order = PlanProposal::of(&prepared.plan, clock::wall_ms());
         let order = PlanProposal { kind: PlanKind::Repair, ..order };
         let command = ClusterCommand::Apply(Box::new(order));
         match self.router.cluster(command, deadline).await {
+            Ok(ClusterOutcome::Refused(ClusterRefusal::Unprotected { rule, reason })) => {
+                Err(explain(&rule, reason))
+            }
             Ok(ClusterOutcome::Refused(refusal)) => Err(refusal.to_string()),
             Ok(_) => Ok(()),
             Err(error) => Err(error.to_string()),
@@ -108,31 +113,32 @@ impl Evictor {
         let join = format!("`kvctl join {spare} --now`");
         let is_barred = nodes.iter().any(|node| state.is_barred(*node));
         let lost = if is_barred { "will not come back" } else { "has been down for too long" };
+        let blocked = format!("Automatic repair is blocked: {reason}");
         let help = match nodes.iter().find(|node| is_replaced(node)) {
-            Some(node) => format!("Replace it with `kvctl replace {} --now`", name_of(view, *node)),
-            None if is_barred => format!("Join a spare with {join}"),
-            None => format!("Restart {names}, or join a spare in the same zone with {join}"),
+            // The reason is from the last attempt, which may have been before the replacement registered.
+            Some(node) => format!(
+                "Its replacement has registered: run `kvctl replace {} --now`",
+                name_of(view, *node)
+            ),
+            None if is_barred => format!("Join a spare with {join}. {blocked}"),
+            None => {
+                format!("Restart {names}, or join a spare in the same zone with {join}. {blocked}")
+            }
         };
-        let detail = format!("{names} {lost}. {help}. Automatic repair is blocked: {reason}");
+        let detail = format!("{names} {lost}. {help}");
         if self.alarms.set_standing(Standing::Unrepaired, Some(detail.clone())) {
             tracing::warn!(node = %names, "{detail}");
         }
     }
 }
 
-/// Why the rules reject an eviction, in terms of what the cluster lacks.
-fn explain(refusal: DraftRefusal) -> String {
-    match refusal {
-        DraftRefusal::Rule(PlanRefusal::ZoneCover { zones_lost, .. }) if !zones_lost.is_empty() => {
-            let zones = all_of(zones_lost.iter().map(ToString::to_string));
-            format!("no other node in zone {zones} can take over the replicas")
+/// Why a rule rejects an eviction, in terms of what the cluster lacks.
+fn explain(rule: &str, reason: String) -> String {
+    match rule {
+        "redundancy" | "zone-cover" => {
+            "its zone has no other node that can take over its replicas".to_owned()
         }
-        DraftRefusal::Rule(PlanRefusal::Redundancy { nodes_left, replication_factor, .. }) => {
-            format!(
-                "each partition needs {replication_factor} nodes, and the cluster has only {nodes_left} others"
-            )
-        }
-        refusal => refusal.to_string(),
+        _ => reason,
     }
 }
 

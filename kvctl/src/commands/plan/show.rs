@@ -134,5 +134,5 @@ fn flow_table(globals: &Globals, preview: &PlanPreview) -> String {
             Cell::new(bytes(flow.bytes)),
         ]
     });
-    globals.table(&["old owner", "new owner", "replicas", "data"], rows.collect())
+    globals.table(&["from", "to", "replicas", "data"], rows.collect())
 }
