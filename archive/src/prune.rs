@@ -6,12 +6,16 @@ use std::sync::Arc;
 use backup::ChunkId;
 use backup::layout::{chunk_path, manifest_path};
 use backup::retention::Retention;
+use futures_util::future::join_all;
 use serde::Serialize;
 
 use super::catalog::{Chunks, load, names};
 use super::lock::{Lock, Work};
 use super::target::Target;
 use crate::{Error, Observer};
+
+/// Chunks that are deleted concurrently.
+const DELETES_MAX: usize = 16;
 
 /// What is to be deleted, or was.
 #[derive(Debug, Default, Serialize)]
@@ -96,6 +100,7 @@ async fn sweep(
             target.delete(&manifest_path(name)).await?;
         }
     }
+    let mut unneeded = Vec::new();
     for (name, bytes) in stored.0 {
         let Ok(id) = name.parse() else { continue };
         if needed.contains(&id) {
@@ -103,12 +108,18 @@ async fn sweep(
         }
         pruned.chunks += 1;
         pruned.bytes += bytes;
-        let Some(lock) = lock else { continue };
+        unneeded.push(id);
+    }
+    let Some(lock) = lock else { return Ok(pruned) };
+    for ids in unneeded.chunks(DELETES_MAX) {
         if !lock.is_valid().await? {
             let message = "pruning stalled for more than 15 minutes and lost its lock";
             return Err(Error::conflict(message).with_hint("run the command again"));
         }
-        target.delete(&chunk_path(id)).await?;
+        let paths: Vec<_> = ids.iter().map(|id| chunk_path(*id)).collect();
+        // All of them end before the lock is released, also after an error.
+        let deleted = join_all(paths.iter().map(|path| target.delete(path))).await;
+        deleted.into_iter().collect::<Result<(), _>>()?;
     }
     Ok(pruned)
 }

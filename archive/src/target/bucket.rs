@@ -43,7 +43,9 @@ impl Bucket {
         // As with other programs, an address that begins with `http://` is meant that way.
         let builder = AmazonS3Builder::from_env().with_bucket_name(name).with_allow_http(true);
         check(&builder).map_err(|reason| unusable(&reason))?;
-        let retry = RetryConfig { retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
+        // The time alone ends the retries: the library's ten attempts last about three seconds.
+        let (max_retries, retry_timeout) = (usize::MAX, RETRY_TIMEOUT);
+        let retry = RetryConfig { max_retries, retry_timeout, ..RetryConfig::default() };
         let store = builder
             .with_retry(retry)
             .build()

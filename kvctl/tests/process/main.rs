@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used)]
 
+#[cfg(feature = "s3")]
+mod bucket;
 mod compact;
 mod confirmation;
 mod dev;
