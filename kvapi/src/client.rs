@@ -223,6 +223,8 @@ struct Shared {
     options: ClientOptions,
     pools: Mutex<HashMap<Arc<str>, Arc<NodePool>>>,
     routes: RwLock<Option<Arc<RouteTable>>>,
+    /// Advertised addresses that could not be reached, and when that was.
+    unreachable: Mutex<HashMap<Arc<str>, tokio::time::Instant>>,
     refreshing: AtomicBool,
     /// Whether the cluster recognises writes that are sent again; false once it said that it does not.
     are_writes_remembered: AtomicBool,
@@ -253,6 +255,7 @@ impl Client {
             endpoints: endpoints.to_vec(),
             options,
             pools: Mutex::default(),
+            unreachable: Mutex::default(),
             routes: RwLock::default(),
             refreshing: AtomicBool::new(false),
             are_writes_remembered: AtomicBool::new(true),

@@ -2,7 +2,7 @@
 //! send again. Every decision about repetition is in [`judge`] and in the match of [`Client::call`].
 
 use std::hash::{BuildHasher, RandomState};
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -118,7 +118,7 @@ impl Client {
             started,
             deadline: started + options.deadline,
             answer_margin: ANSWER_MARGIN_MAX.min(options.deadline / 10),
-            avoided: call.avoided.clone(),
+            avoided: self.avoided_at_first(call, started),
             backoff: options.backoff_min,
             redirects: 0,
             refusal: None,
@@ -169,6 +169,7 @@ impl Client {
                     }
                 }
                 Exchange::NotSent(reason) => {
+                    self.note_unreachable(&choice.authority);
                     self.give_up_on(call, &choice.authority);
                     progress.avoided.push(choice.authority);
                     progress.silence = Some(reason);
@@ -187,6 +188,28 @@ impl Client {
                 },
             }
         }
+    }
+
+    /// An advertised address may resolve only inside the cluster's network. Such an address is skipped for a while, so
+    /// that calls go to the endpoints instead of trying every owner first.
+    fn note_unreachable(&self, authority: &Arc<str>) {
+        if self.shared.endpoints.iter().all(|endpoint| endpoint.authority() != authority) {
+            let mut unreachable =
+                self.shared.unreachable.lock().unwrap_or_else(PoisonError::into_inner);
+            unreachable.insert(Arc::clone(authority), Instant::now());
+        }
+    }
+
+    fn avoided_at_first(&self, call: &Call, now: Instant) -> Vec<Arc<str>> {
+        const SKIPPED_FOR: Duration = Duration::from_secs(10);
+        let mut avoided = call.avoided.clone();
+        if matches!(call.target, Target::Key(_)) {
+            let mut unreachable =
+                self.shared.unreachable.lock().unwrap_or_else(PoisonError::into_inner);
+            unreachable.retain(|_, at| now < *at + SKIPPED_FOR);
+            avoided.extend(unreachable.keys().cloned());
+        }
+        avoided
     }
 
     /// Time for one answer to a read. An answer about the whole cluster takes longer: the node asks others

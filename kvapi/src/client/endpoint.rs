@@ -50,7 +50,7 @@ impl Endpoint {
 
     /// Parses a comma-separated list of at least one endpoint.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, EndpointError> {
-        text.split(',').map(|part| part.trim().parse()).collect()
+        text.split(',').map(str::parse).collect()
     }
 }
 
@@ -58,6 +58,7 @@ impl FromStr for Endpoint {
     type Err = EndpointError;
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
+        let text = text.trim();
         let malformed = || EndpointError::Malformed { text: text.to_owned() };
         let schemes = [("http://", Scheme::Http), ("https://", Scheme::Https)];
         let said = schemes.iter().find_map(|(name, it)| Some((text.strip_prefix(name)?, *it)));

@@ -69,7 +69,7 @@ impl Security {
         let mut config = match credentials.certificate {
             None => builder.with_no_client_auth(),
             Some((certificate, key)) => {
-                let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| refused(&error))?;
+                let key = PrivateKeyDer::from_pem_slice(unmarked(key)).map_err(|_| not_pem())?;
                 let configured = builder.with_client_auth_cert(certificates(certificate)?, key);
                 configured.map_err(|error| refused(&error))?
             }
@@ -103,12 +103,23 @@ impl fmt::Debug for Security {
 }
 
 fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, SecurityError> {
-    let certificates = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>();
-    certificates.map_err(|error| SecurityError::Certificate { reason: error.to_string() })
+    let certificates = CertificateDer::pem_slice_iter(unmarked(pem)).collect::<Result<_, _>>();
+    certificates.map_err(|_| not_pem())
+}
+
+/// The library's own message lists the bytes.
+fn not_pem() -> SecurityError {
+    let reason = "not a complete PEM file: expected BEGIN and END on lines of their own";
+    SecurityError::Certificate { reason: reason.to_owned() }
+}
+
+/// Text without the byte-order mark that Windows editors add.
+fn unmarked(text: &[u8]) -> &[u8] {
+    text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text)
 }
 
 fn bearer(token: &str) -> Result<HeaderValue, SecurityError> {
-    let token = token.trim();
+    let token = token.trim_start_matches('\u{feff}').trim();
     let value = HeaderValue::try_from(format!("Bearer {token}"));
     let mut value = value.ok().filter(|_| token.starts_with("rk_")).ok_or(SecurityError::Token)?;
     value.set_sensitive(true);

@@ -64,6 +64,27 @@ async fn a_refusal_that_names_the_leader_is_followed_once_and_remembered() {
 }
 
 #[tokio::test]
+async fn owners_that_cannot_be_reached_are_not_tried_for_every_call() {
+    let mut cluster = MockCluster::start().await;
+    let service = MockNode::start("service").await;
+    service.publish(&cluster.document);
+    service.reply(|_, _| Reply::Answer(acknowledged("n1", 1)));
+    let endpoint = service.address.parse().expect("an address");
+    let client = Client::connect(&[endpoint], options()).await.expect("it has the ring");
+    let mut listeners = Vec::new();
+    for node in &mut cluster.nodes {
+        node.stop().await;
+    }
+    put(&client).await.expect("the endpoint forwards it");
+    // From now on, an attempt would connect and then wait in vain.
+    for node in &cluster.nodes {
+        listeners.extend(tokio::net::TcpListener::bind(&node.address).await);
+    }
+    assert!(!listeners.is_empty());
+    put(&client).await.expect("it goes to the endpoint directly");
+}
+
+#[tokio::test]
 async fn two_nodes_that_name_each_other_are_not_stormed() {
     let cluster = MockCluster::start().await;
     let client = cluster.client().await;
