@@ -18,7 +18,7 @@ DIR ?= ringkv-dev
 
 .PHONY: all run test check setup build programs fmt-check clippy deny unit processes clients alerts docs dist audit
 .PHONY: one-unit one-process long-runs cuts soak model mutants mutants-check schemathesis chaos bench capacity fleet clean
-.PHONY: redis-libraries
+.PHONY: redis-libraries generated-clients kubernetes
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
 
@@ -71,6 +71,7 @@ unit: build
 # Real processes on loopback, few at a time: each test starts a cluster.
 processes: build
 	@scripts/setup chromium=chromium chromedriver=chromium-driver redis-cli=redis-tools
+	@scripts/setup redis-server=redis-server etcd=etcd-server etcdctl=etcd-client
 	KVNODE_PREVIOUS="$$(scripts/previous)" MOTO_SERVER="$$(scripts/moto)" PROXIES="$$(scripts/proxies)" \
 	  $(CARGO) test $(PROFILE) $(PROCESS) --test process -- --test-threads 3 $(FILTER)
 
@@ -89,6 +90,14 @@ clients: setup programs
 ## make redis-libraries: test unmodified Redis libraries against Redis and against a local cluster.
 redis-libraries: setup programs
 	@scripts/redis-libraries "$(CARGO_TARGET_DIR)/release"
+
+## make generated-clients: test the Go and TypeScript clients that openapi-generator makes from /openapi.json.
+generated-clients: setup programs
+	@scripts/generated-clients "$(CARGO_TARGET_DIR)/release"
+
+## make kubernetes: test the manifests on a real one-machine Kubernetes cluster; needs root and micromamba.
+kubernetes: setup programs
+	@scripts/kubernetes "$(CARGO_TARGET_DIR)/release"
 
 ## make alerts: check the Prometheus alerts and run their unit tests.
 alerts:

@@ -23,6 +23,12 @@ pub fn decode_base64(text: &str) -> Option<Vec<u8>> {
 const LENIENT: GeneralPurpose =
     GeneralPurpose::new(&STANDARD, NO_PAD.with_decode_padding_mode(DecodePaddingMode::Indifferent));
 
+/// Whether a `content_type` can be returned in a header as it is.
+#[must_use]
+pub fn is_media_type(text: &str) -> bool {
+    text.trim() == text && text.bytes().all(|byte| matches!(byte, b'\t' | b' '..=b'~'))
+}
+
 /// Path of the batch endpoint.
 pub const BATCH_PATH: &str = "/v1/batch";
 /// Maximum number of operations in a batch.
@@ -158,6 +164,60 @@ impl BatchOp {
             if_none_match: None,
             if_expires_at_ms: None,
         }
+    }
+
+    /// Checks which fields are set, and the form of those that do not depend on the cluster. The
+    /// node also checks `ttl`, the version in `if_match`, and its own limits.
+    ///
+    /// # Errors
+    /// What is wrong.
+    pub fn check(&self) -> Result<(), String> {
+        use OpKind::{Append, Check, Delete, Incr, Put, Touch};
+        let has_value = self.value.is_some() || self.value_b64.is_some();
+        let fields: [(&str, bool, &[OpKind]); 6] = [
+            ("value", has_value, &[Put, Append]),
+            ("content_type", self.content_type.is_some(), &[Put, Append]),
+            ("by", self.by.is_some(), &[Incr]),
+            ("ttl", self.ttl.is_some(), &[Put, Incr, Touch]),
+            ("if_none_match", self.if_none_match.is_some(), &[Put, Incr, Append, Touch, Check]),
+            ("if_match", self.if_match.is_some(), &[Put, Delete, Incr, Append, Touch, Check]),
+        ];
+        if let Some((name, ..)) =
+            fields.iter().find(|(_, is_set, ops)| *is_set && !ops.contains(&self.op))
+        {
+            return Err(format!("`{name}` does not apply to this `op`"));
+        }
+        let has_condition = self.if_match.is_some() || self.if_none_match.is_some();
+        let rules = [
+            (self.key.is_none() && self.key_b64.is_none(), "`key` or `key_b64` is missing"),
+            (
+                self.key.is_some() && self.key_b64.is_some(),
+                "`key` and `key_b64` are mutually exclusive",
+            ),
+            (
+                self.value.is_some() && self.value_b64.is_some(),
+                "`value` and `value_b64` are mutually exclusive",
+            ),
+            (matches!(self.op, Put | Append) && !has_value, "`value` or `value_b64` is missing"),
+            (self.op == Touch && self.ttl.is_none(), "`touch` requires `ttl`"),
+            (self.op == Check && !has_condition, "`check` requires `if_match` or `if_none_match`"),
+            (
+                self.if_none_match.as_deref().is_some_and(|it| it != "*"),
+                "`if_none_match` must be `*` or omitted",
+            ),
+            (
+                self.if_match.is_some() && self.if_none_match.is_some(),
+                "`if_match` and `if_none_match` are mutually exclusive",
+            ),
+            (
+                !self.content_type.as_deref().is_none_or(is_media_type),
+                "`content_type` is not a valid media type",
+            ),
+        ];
+        rules
+            .iter()
+            .find(|(is_broken, _)| *is_broken)
+            .map_or(Ok(()), |(_, rule)| Err((*rule).to_owned()))
     }
 
     /// Returns the key as bytes, if the operation has a key.

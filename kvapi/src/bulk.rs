@@ -42,7 +42,8 @@ async fn put_alone(client: &Client, op: BatchOp) -> Result<(), ClientError> {
     let value = op.value_b64.as_deref().and_then(decode_base64).unwrap_or_default();
     let ttl = match op.ttl {
         Some(TtlField::Text(text)) => Ttl::parse(&text).ok(),
-        Some(TtlField::Seconds(_)) | None => None,
+        Some(TtlField::Seconds(seconds)) => Ttl::parse(&seconds.to_string()).ok(),
+        None => None,
     };
     let options =
         PutOptions { content_type: op.content_type, ttl, once: true, ..PutOptions::default() };

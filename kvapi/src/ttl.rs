@@ -22,7 +22,7 @@ pub enum Ttl {
 }
 
 /// The latest time at which a value may expire: the end of the year 9999, in Unix milliseconds.
-const UNTIL_MAX: u64 = 253_402_300_799_999;
+pub const UNTIL_MAX: u64 = 253_402_300_799_999;
 
 /// An invalid time to live.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]

@@ -99,7 +99,7 @@ pub enum Command {
     Mirror(mirror::Args),
     /// Export keys and values to a JSON Lines file.
     Export(export::Args),
-    /// Import keys and values from an export file.
+    /// Import keys from a JSON or CSV file, an etcd or Consul export, or a running Redis.
     Import(import::Args),
     /// Measure throughput and latency; the benchmark keys remain in the cluster.
     Bench(bench::Args),

@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use kvapi::token::Token;
 use kvapi::{ClientCredentials, Endpoint, Scheme, Security};
+use kvinput::text::{read_pem, read_small};
 use placement::NodeName;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -374,7 +375,12 @@ impl Credentials {
 
     fn read(&self, name: &str) -> Result<String, Failure> {
         let path = self.root.join(name);
-        fs::read_to_string(&path).map_err(|error| {
+        let is_pem = path.extension().is_some_and(|it| it == "crt" || it == "key");
+        let text = File::open(&path).and_then(if is_pem { read_pem } else { read_small });
+        text.map_err(|error| {
+            if error.kind() == std::io::ErrorKind::InvalidData {
+                return of_file("read", &path, &error);
+            }
             let hint = match name == AUTHORITY_KEY && self.exist() {
                 true => {
                     "this command needs the CA key: put it there until the command has finished"

@@ -1,11 +1,14 @@
 //! Flags of all commands.
 
-use std::fs;
+use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use comfy_table::Cell;
 use kvapi::{Client, ClientCredentials, ClientOptions, Endpoint, Scheme, Security};
+
+use kvinput::text::{read_pem, read_small};
 
 use crate::credentials::Credentials;
 use crate::exit::Failure;
@@ -132,7 +135,7 @@ impl Globals {
             };
         }
         let authorities = match (&self.authority_file, &directory) {
-            (Some(file), _) => Some(read(file)?),
+            (Some(file), _) => Some(read(file, read_pem)?),
             (None, Some(directory)) => Some(directory.authorities()?),
             (None, None) => None,
         };
@@ -156,11 +159,21 @@ impl Globals {
         self.endpoints = endpoints.map(|endpoint| endpoint.with_scheme(Scheme::Https)).collect();
         let variable = std::env::var("KVCTL_TOKEN").ok().filter(|token| !token.is_empty());
         let token = match (&self.token_file, variable, &directory) {
-            (Some(file), _, _) => Some(read(file)?),
+            (Some(file), _, _) => Some(read(file, read_small)?),
             (None, Some(token), _) => Some(token),
             (None, None, Some(directory)) => directory.admin_token()?,
             (None, None, None) => None,
         };
+        let is_token =
+            |text: &str| text.trim().starts_with("rk_") && text.split_whitespace().count() == 1;
+        if let Some(file) =
+            self.token_file.as_ref().filter(|_| !token.as_deref().is_some_and(is_token))
+        {
+            return Err(Failure::usage(format!(
+                "invalid token in {}: expected only `rk_<id>_<secret>`, without quotes or other text",
+                file.display()
+            )));
+        }
         self.security = Some(security(&authorities, token.as_deref(), None)?);
         Ok(())
     }
@@ -224,7 +237,7 @@ fn security(
     made.map_err(|error| Failure::usage(error.to_string()))
 }
 
-fn read(file: &Path) -> Result<String, Failure> {
-    let text = fs::read_to_string(file);
+fn read(file: &Path, decode: fn(File) -> io::Result<String>) -> Result<String, Failure> {
+    let text = File::open(file).and_then(decode);
     text.map_err(|error| Failure::usage(format!("cannot read {}: {error}", file.display())))
 }

@@ -1,6 +1,9 @@
 //! What people write on the command line, parsed into types once.
 
+use std::convert::Infallible;
 use std::ffi::{OsStr, OsString};
+use std::fmt::Display;
+use std::fs::Metadata;
 use std::io::Read;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
@@ -11,48 +14,34 @@ use kvapi::{KEY_BYTES_MAX, KeyPathError, Precondition, Ttl, VALUE_BYTES_MAX_CAP,
 
 use crate::exit::{Exit, Failure};
 
-/// Parses `500ms`, `5s`, `2m` or plain seconds.
+pub use kvinput::value::{size as parse_amount, whole};
+
+/// Parses a duration that is greater than zero.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let digits_end = text.find(|letter: char| !letter.is_ascii_digit() && letter != '.');
-    let (number, unit) = text.split_at(digits_end.unwrap_or(text.len()));
-    let seconds_per_unit = match unit {
-        "ms" => 1e-3,
-        "" | "s" => 1.0,
-        "m" => 60.0,
-        "h" => 3600.0,
-        "d" => 86400.0,
-        _ => return Err("expected a number with the unit ms, s, m, h or d".to_owned()),
-    };
-    let number: f64 = number.parse().map_err(|_| "expected a duration, such as 5s".to_owned())?;
-    match Duration::try_from_secs_f64(number * seconds_per_unit) {
-        Ok(duration) if !duration.is_zero() => Ok(duration),
-        _ => Err("the duration must be greater than zero and finite".to_owned()),
+    let duration = Some(kvinput::value::duration(text)?).filter(|it| !it.is_zero());
+    duration.ok_or_else(|| "the duration must be greater than zero".to_owned())
+}
+
+/// A parser of whole numbers from `least` to `most`.
+pub fn within<T>(least: T, most: T) -> impl Fn(&str) -> Result<T, String> + Clone
+where
+    T: TryFrom<i128> + PartialOrd + Copy + Display,
+{
+    move |text| {
+        let number = whole(text).ok().filter(|number| (least..=most).contains(number));
+        number.ok_or_else(|| format!("expected a whole number from {least} to {most}"))
     }
 }
 
-/// Parses `24TiB`, `500GB` or plain bytes.
-pub fn parse_amount(text: &str) -> Result<u64, String> {
-    let digits_end = text.find(|letter: char| !letter.is_ascii_digit() && letter != '.');
-    let (number, unit) = text.split_at(digits_end.unwrap_or(text.len()));
-    let bytes_per_unit = match unit {
-        "" | "B" => 1.0,
-        "KiB" => 1024.0,
-        "MiB" => 1024.0_f64.powi(2),
-        "GiB" => 1024.0_f64.powi(3),
-        "TiB" => 1024.0_f64.powi(4),
-        "KB" => 1e3,
-        "MB" => 1e6,
-        "GB" => 1e9,
-        "TB" => 1e12,
-        _ => {
-            return Err("expected a number with the unit B, KiB, MiB, GiB, TiB, KB, MB, GB or TB"
-                .to_owned());
-        }
-    };
-    match number.parse::<f64>() {
-        Ok(number) if number * bytes_per_unit <= 1e18 => Ok((number * bytes_per_unit) as u64),
-        _ => Err("expected a size, such as 24TiB".to_owned()),
-    }
+/// Parses a whole number that is at least 1.
+pub fn positive<T: TryFrom<i128> + PartialEq + Default>(text: &str) -> Result<T, String> {
+    let number = whole(text).ok().filter(|number| *number != T::default());
+    number.ok_or_else(|| "expected a whole number of at least 1".to_owned())
+}
+
+/// Parses an item of a list, which may have spaces around it.
+pub fn trimmed(text: &str) -> Result<String, Infallible> {
+    Ok(text.trim().to_owned())
 }
 
 /// Parses `--if-version`: `*`, `12` or `"12"`.
@@ -114,14 +103,23 @@ pub fn value_of(argument: Option<&OsStr>, file: Option<&Path>) -> Result<Bytes, 
     }
 }
 
-/// The text in a file, or on stdin (`-`).
-pub fn text_of(path: &Path) -> Result<String, Failure> {
-    let name = path.display();
-    let text = match path.as_os_str() == "-" {
-        true => std::io::read_to_string(std::io::stdin().lock()),
-        false => std::fs::read_to_string(path),
-    };
-    text.map_err(|error| Failure::usage(format!("cannot read {name}: {error}")))
+/// Opens a file, or standard input for `-`. Also returns the length of a regular file.
+pub fn open(path: &Path) -> Result<(Box<dyn Read + Send>, Option<u64>), Failure> {
+    if path.as_os_str() == "-" {
+        return Ok((Box::new(std::io::stdin()), None));
+    }
+    let file = std::fs::File::open(path).map_err(|error| unreadable(path, error))?;
+    let length = file.metadata().ok().filter(Metadata::is_file).map(|found| found.len());
+    Ok((Box::new(file), length))
+}
+
+/// The failure for a file that cannot be read or has an invalid record.
+pub fn unreadable(path: &Path, error: impl Into<kvinput::Error>) -> Failure {
+    let name = if path.as_os_str() == "-" { Path::new("standard input") } else { path }.display();
+    Failure::usage(match error.into() {
+        kvinput::Error::Invalid { line, reason } => format!("line {line} of {name}: {reason}"),
+        kvinput::Error::Io(error) => format!("cannot read {name}: {error}"),
+    })
 }
 
 fn read_bounded(source: impl Read, name: &str) -> Result<Bytes, Failure> {
@@ -164,7 +162,7 @@ mod tests {
             ("-1s", None),
             ("s", None),
             ("", None),
-            ("5 s", None),
+            ("1h30m", Some(5_400_000)),
             ("1e400", None),
             ("99999999999999999999h", None),
             ("1.2.3s", None),

@@ -32,6 +32,11 @@ pub fn type_of(record: &Record) -> &'static str {
     if is_hash(record) { "hash" } else { "string" }
 }
 
+/// The stored value of a hash with these fields; none if it has no field.
+pub fn encode(fields: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<Bytes> {
+    Hash(fields.into_iter().collect()).encode()
+}
+
 /// A command that reads a hash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HashRead {

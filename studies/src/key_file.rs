@@ -4,12 +4,16 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use csv::{ByteRecord, Reader, ReaderBuilder};
+use kvinput::quoted;
+use kvinput::table::{Layout, Row, Rows, is_total};
+use kvinput::text::{Counted, ReadBytes, Text};
+use kvinput::value::{self, is_grouped};
 use placement::key_hash;
 use placement::simulate::{Load, Sample};
 
 use crate::Error;
 
+const COLUMNS: [&str; 3] = ["key", "bytes", "qps"];
 /// Lines that a thread takes at a time.
 const BATCH_LINES: usize = 4096;
 /// Sizes that are kept of a file of sizes.
@@ -19,30 +23,48 @@ const SIZES_MAX: usize = 1 << 20;
 const NUMBER_MAX: f64 = 1e12;
 
 /// A file that several threads read together.
-#[derive(Debug)]
 pub struct KeyFile {
     path: PathBuf,
     bytes: u64,
+    /// Where each of [`COLUMNS`] is in a row.
+    positions: [usize; 3],
+    separator: u8,
+    has_header: bool,
     lines: Mutex<Lines>,
 }
 
-#[derive(Debug)]
 struct Lines {
-    reader: Reader<File>,
+    rows: Rows,
+    read: ReadBytes,
+    /// Bytes of the file that earlier batches have reported.
+    reported: u64,
     /// Whether there was a key so far.
     found: bool,
 }
 
 impl KeyFile {
-    /// Opens a file. A first line `key,bytes,qps` is a heading.
+    /// Opens a file. Without a header, its columns are `key,bytes,qps`.
     pub fn open(path: &Path) -> Result<Self, Error> {
         let name = path.display();
         let failed = |error: std::io::Error| Error(format!("cannot read {name}: {error}"));
         let file = File::open(path).map_err(failed)?;
-        let bytes = file.metadata().map_err(failed)?.len();
-        let reader = ReaderBuilder::new().has_headers(false).flexible(true).from_reader(file);
-        let lines = Mutex::new(Lines { reader, found: false });
-        Ok(Self { path: path.to_owned(), bytes, lines })
+        let (bytes, read) = (file.metadata().map_err(failed)?.len(), ReadBytes::default());
+        let text = Text::new(Counted(file, read.clone())).map_err(failed)?;
+        let position = |names: &[String], name| names.iter().position(|it| it == name);
+        let layout =
+            Layout::find(&text, |names| COLUMNS.iter().all(|it| position(names, *it).is_some()))
+                .unwrap_or_else(|| Layout::without_header(&text, &COLUMNS));
+        let positions = COLUMNS.map(|name| position(&layout.columns, name).expect("it was found"));
+        let (separator, has_header) = (layout.separator, layout.header_line > 0);
+        let lines = Lines { rows: Rows::new(text, layout), read, reported: 0, found: false };
+        Ok(Self {
+            path: path.to_owned(),
+            bytes,
+            positions,
+            separator,
+            has_header,
+            lines: Mutex::new(lines),
+        })
     }
 
     /// Length of the file.
@@ -52,32 +74,36 @@ impl KeyFile {
 
     /// Hands out the samples of the next batch; returns its length in bytes, or `None` at the end.
     pub fn visit_batch(&self, mut take: impl FnMut(&Sample)) -> Result<Option<u64>, Error> {
-        let mut records = Vec::with_capacity(BATCH_LINES);
-        let bytes = {
-            let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
-            let start = lines.reader.position().byte();
-            while records.len() < BATCH_LINES {
-                let mut record = ByteRecord::new();
-                match lines.reader.read_byte_record(&mut record) {
-                    Ok(true) if is_heading(&record) => {}
-                    Ok(true) => records.push(record),
-                    Ok(false) => break,
-                    Err(error) => return Err(self.error(&error.to_string())),
-                }
-            }
-            lines.found |= !records.is_empty();
-            if !lines.found {
-                return Err(self.error("the file contains no keys"));
-            }
-            lines.reader.position().byte() - start
-        };
-        for record in &records {
-            let line = line_of(record);
-            let sample =
-                parse(record).map_err(|reason| self.error(&format!("line {line}: {reason}")))?;
-            take(&sample);
+        let failed = |error: kvinput::Error| self.error(&error.to_string());
+        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let rows = std::iter::from_fn(|| lines.rows.read().transpose()).take(BATCH_LINES);
+        let rows: Vec<Row> = rows.collect::<Result<_, _>>().map_err(failed)?;
+        lines.found |= !rows.is_empty();
+        if !lines.found {
+            return Err(self.error("the file contains no keys"));
         }
-        Ok((!records.is_empty()).then_some(bytes))
+        let read = lines.read.get();
+        let bytes = read - std::mem::replace(&mut lines.reported, read);
+        drop(lines);
+        for row in &rows {
+            take(&self.parse(row).map_err(|reason| failed(kvinput::Error::at(row.line, reason)))?);
+        }
+        Ok((!rows.is_empty()).then_some(bytes))
+    }
+
+    fn parse(&self, row: &Row) -> Result<Sample, String> {
+        let [key, bytes, qps] = self.positions.map(|position| &row.fields[position]);
+        if self.has_header && is_total(key) {
+            return Err("this looks like a spreadsheet's row of sums: delete it".to_owned());
+        }
+        let invalid = |name, text, reason| format!("invalid {name} {}: {reason}", quoted(text));
+        if row.line == 1 && !bytes.iter().chain(qps).any(u8::is_ascii_digit) {
+            return Err("expected a header with the columns key, bytes and qps".to_owned());
+        }
+        let size = size_of(bytes, self.separator).map_err(|it| invalid("bytes", bytes, it))?;
+        let rate = number_of(qps).map_err(|reason| invalid("qps", qps, reason))?;
+        let load = Load { keys: 1, bytes: size, millirequests: (rate * 1000.0).round() as u64 };
+        Ok(Sample { hash: key_hash(key), load })
     }
 
     fn error(&self, reason: &str) -> Error {
@@ -85,54 +111,50 @@ impl KeyFile {
     }
 }
 
-fn line_of(record: &ByteRecord) -> u64 {
-    record.position().map_or(0, csv::Position::line)
-}
-
-fn is_heading(record: &ByteRecord) -> bool {
-    line_of(record) == 1 && record.iter().eq([&b"key"[..], b"bytes", b"qps"])
-}
-
-fn parse(record: &ByteRecord) -> Result<Sample, String> {
-    if record.len() != 3 {
-        return Err(format!(
-            "expected the fields key,bytes,qps, but found {} fields",
-            record.len()
-        ));
+/// A number with a decimal point or a decimal comma.
+fn number_of(field: &[u8]) -> Result<f64, &'static str> {
+    let text = String::from_utf8_lossy(field);
+    if is_grouped(text.trim(), &[',']) {
+        return Err("the comma is ambiguous: use a decimal point and no thousands separator");
     }
-    let number = |index: usize, name: &str| {
-        let text = String::from_utf8_lossy(&record[index]);
-        match text.trim().parse::<f64>() {
-            Ok(number) if (0.0..=NUMBER_MAX).contains(&number) => Ok(number),
-            _ => Err(format!("invalid {name} {text:?}: expected a number from 0 to 10^12")),
-        }
-    };
-    let load = Load {
-        keys: 1,
-        bytes: number(1, "bytes")? as u64,
-        millirequests: (number(2, "qps")? * 1000.0).round() as u64,
-    };
-    Ok(Sample { hash: key_hash(&record[0]), load })
+    let number = text.trim().replace(',', ".").parse().ok();
+    number.filter(|it| (0.0..=NUMBER_MAX).contains(it)).ok_or("expected a number from 0 to 10^12")
 }
 
-/// Value sizes from a file with one number of bytes per line.
+/// A size is a whole number, so groups of three digits are thousands.
+fn size_of(field: &[u8], separator: u8) -> Result<u64, &'static str> {
+    const MARKS: [char; 5] = [',', '\'', ' ', '\u{a0}', '\u{202f}'];
+    let text = String::from_utf8_lossy(field);
+    let text = text.trim();
+    if separator != b',' && is_grouped(text, &['.']) {
+        return Err("the point is ambiguous: write the size without a thousands separator");
+    }
+    let text = if is_grouped(text, &MARKS) { text.replace(MARKS, "") } else { text.to_owned() };
+    let with_unit = || value::size(&text).ok().filter(|bytes| *bytes as f64 <= NUMBER_MAX);
+    let size = number_of(text.as_bytes()).ok().map(|number| number as u64).or_else(with_unit);
+    size.ok_or("expected a size from 0 to 10^12 bytes")
+}
+
+/// Value sizes from a file with one size per line.
 pub fn read_sizes(path: &Path) -> Result<Vec<u64>, Error> {
     let name = path.display();
-    let text = std::fs::read_to_string(path).map_err(|error| Error(format!("{name}: {error}")))?;
-    let lines = text.lines().filter(|line| !line.trim().is_empty()).take(SIZES_MAX);
-    let sizes: Result<Vec<u64>, String> = lines
-        .enumerate()
-        .map(|(index, line)| match line.trim().parse::<u64>() {
-            Ok(bytes) if bytes as f64 <= NUMBER_MAX => Ok(bytes),
-            _ => Err(format!(
-                "{name}: line {}: invalid size {line:?}: expected a number of bytes",
-                index + 1
-            )),
+    let failed = |error: kvinput::Error| Error(format!("{name}: {error}"));
+    let text = Text::open(path).map_err(|error| failed(error.into()))?;
+    // Commas may group digits here.
+    let mut layout = Layout::without_header(&text, &["bytes"]);
+    layout.separator = b'\t';
+    let mut rows = Rows::new(text, layout);
+    let rows = std::iter::from_fn(|| rows.read().transpose()).take(SIZES_MAX);
+    let is_header = |row: &Row| row.line == 1 && row.fields[0].iter().all(u8::is_ascii_alphabetic);
+    let rows = rows.filter(|row| !row.as_ref().is_ok_and(is_header));
+    let parse = |Row { line, fields }| {
+        size_of(&fields[0], b'\t').map_err(|reason| {
+            kvinput::Error::at(line, format!("invalid size {}: {reason}", quoted(&fields[0])))
         })
-        .collect();
-    match sizes {
-        Ok(sizes) if sizes.is_empty() => Err(Error(format!("{name} contains no sizes"))),
-        other => other.map_err(Error),
+    };
+    match rows.map(|row| parse(row?)).collect::<Result<Vec<u64>, _>>().map_err(failed)? {
+        sizes if sizes.is_empty() => Err(Error(format!("{name} contains no sizes"))),
+        sizes => Ok(sizes),
     }
 }
 
@@ -164,12 +186,39 @@ mod tests {
     }
 
     #[test]
+    fn spreadsheets_give_the_same_samples() {
+        let clean = read(b"key,bytes,qps\nuser/1,1200,10.5\nuser/2,34000,200\n").expect("sound");
+        for text in [
+            "\u{feff}KEY,BYTES,QPS\r\nuser/1,1200,10.5\r\n   \r\nuser/2,34000,200\r\n",
+            "key ,bytes ,qps \nuser/1, 1200, 10.5\nuser/2, 34000, 200\n",
+            "qps,Remarks,key,bytes\n10.5,checked,user/1,\"1,200\"\n200,,user/2,34 KB\n",
+            "key;bytes;qps\nuser/1;1200;10,5\nuser/2;34000,0;200\n",
+            "key\tbytes\tqps\nuser/1\t1200\t10.5\nuser/2\t3.4E+04\t200\n",
+            "user/1;1200;10.5\nuser/2;34000;200\n",
+        ] {
+            assert_eq!(read(text.as_bytes()).expect(text), clean, "{text}");
+        }
+    }
+
+    #[test]
+    fn sizes_are_read_from_a_file_that_windows_saved() {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(file.path(), "\u{feff}size\r\n100\r\n2,000\r\n\r\n35000\r\n")
+            .expect("written");
+        assert_eq!(read_sizes(file.path()).expect("sound"), [100, 2000, 35000]);
+    }
+
+    #[test]
     fn what_is_wrong_is_named_with_its_line() {
         for (text, reason) in [
             (&b"a,1,1\nb,2\n"[..], "line 2: expected the fields key,bytes,qps, but found 2"),
             (b"a,1,1\nb,-1,1\n", "line 2: invalid bytes"),
             (b"a,1,nan\n", "line 1: invalid qps"),
             (b"a,1,1e300\n", "line 1: invalid qps"),
+            (b"a;1.200;1\n", "line 1: invalid bytes \"1.200\": the point is ambiguous"),
+            (b"a;1;1,200\n", "line 1: invalid qps \"1,200\": the comma is ambiguous"),
+            (b"key,bytes,qps\na,1,1\nTotal,1,1\n", "line 3: this looks like a spreadsheet's row"),
+            (b"key,size,rps\na,1,1\n", "line 1: expected a header with the columns"),
             (b"a,many,1\n", "line 1: invalid bytes"),
         ] {
             let error = read(text).expect_err("wrong");

@@ -32,6 +32,7 @@ mod hanging;
 mod histories;
 mod hot_keys;
 mod identities;
+mod imported;
 mod kill_matrix;
 mod larger_than_memory;
 mod leader_killed;

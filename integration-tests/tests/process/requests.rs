@@ -44,8 +44,8 @@ fn rows() -> Vec<Row> {
         row("GET /v1/kv/{k}?consistency=linearizable", "", b"", 200, ""),
         row("GET /v1/kv/{k}?consistency=eventual", "", b"", 400, "malformed-request"),
         row("GET /v1/kv/{k}?color=red", "", b"", 400, "malformed-request"),
-        row("PUT /v1/kv/{k}", "If-Match: W/\"1\"\r\n", b"v", 400, "malformed-condition"),
-        row("PUT /v1/kv/{k}", "If-Match: \"1\", \"2\"\r\n", b"v", 400, "malformed-condition"),
+        row("PUT /v1/kv/{k}", "If-Match: W/\"1\"\r\n", b"v", 412, "precondition-failed"),
+        row("PUT /v1/kv/{k}", "If-Match: \"1\", 2\r\n", b"v", 400, "malformed-condition"),
         row(
             "PUT /v1/kv/{k}",
             "If-Match: *\r\nIf-None-Match: *\r\n",

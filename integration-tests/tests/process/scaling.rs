@@ -162,7 +162,9 @@ async fn of_two_operators_who_apply_at_once_one_wins() -> anyhow::Result<()> {
     let (one, two) = tokio::join!(kvctl(&cluster, &apply), kvctl(&cluster, &apply));
     let mut codes = [one?.status.code(), two?.status.code()];
     codes.sort_unstable();
-    ensure!(codes == [Some(0), Some(4)], "{codes:?}");
+    // The loser finds nothing staged if it reads the draft after the winner has applied it.
+    ensure!(matches!(codes, [Some(0), Some(3 | 4)]), "{codes:?}");
+    ensure!(plans(&cluster, 0).await?.len() == 1);
     wait_plan(&cluster, "a plan that serves", 0, PLAN_DEADLINE, PlanRecord::is_serving).await?;
     cluster.finish()
 }

@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
-use crate::input::{parse_amount, parse_duration};
+use crate::input::{parse_amount, parse_duration, whole};
 use crate::interrupts::{interruption, unless_interrupted};
 use crate::libraries::Stderr;
 use crate::listing::warn_of_missing;
@@ -87,13 +87,13 @@ struct PruneArgs {
     /// Backup location: a directory or `s3://BUCKET/PREFIX`.
     target: PathBuf,
     /// Number of most recent backups to keep.
-    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = whole::<usize>)]
     keep_last: usize,
     /// Number of daily backups to keep: the newest of each day.
-    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = whole::<usize>)]
     keep_daily: usize,
     /// Number of weekly backups to keep: the newest of each week.
-    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+    #[arg(long, value_name = "NUMBER", default_value_t = 0, value_parser = whole::<usize>)]
     keep_weekly: usize,
     /// Show what would be deleted without deleting it.
     #[arg(long)]

@@ -1,20 +1,22 @@
 //! `kvctl batch`: executes the operations in a file.
 
+mod file;
+
 use std::path::PathBuf;
 
-use kvapi::batch::{BATCH_BYTES_MAX, BATCH_OPS_MAX, BatchOp, BatchRequest, OpKind, OpResult};
+use kvapi::batch::{BatchRequest, OpKind, OpResult};
 use kvapi::{Outcome, ProblemCode};
 
+use self::file::Operations;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
-use crate::input::text_of;
 use crate::output::{self, Format};
 
 /// Arguments of `batch`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// File with one JSON operation per line, such as {"op":"put","key":"k","value":"v"}, or - for
-    /// standard input.
+    /// File with JSON operations such as {"op":"put","key":"k","value":"v"}: one per line, in an
+    /// array, or as the body of POST /v1/batch. Use - for standard input.
     file: PathBuf,
     /// Apply all operations or none. All keys must have the same {tag}.
     #[arg(long)]
@@ -23,57 +25,62 @@ pub struct Args {
 
 /// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
-    let ops = operations(&text_of(&args.file)?)?;
+    let mut operations = Operations::check(&args.file, args.atomic)?;
     let client = globals.client();
-    let reads: Vec<bool> = ops.iter().map(|op| op.op == OpKind::Get).collect();
-    let (mut results, mut failure) = (Vec::with_capacity(ops.len()), None);
-    let batches = if args.atomic { vec![ops] } else { batches(ops) };
-    for ops in batches {
-        match client.batch(&BatchRequest { ops, atomic: args.atomic }).await {
-            Ok(answer) => {
-                let begin = results.len();
-                results.extend(answer.results);
-                if may_be_overtaken(&results[begin..], &reads[begin..]) {
-                    break;
-                }
-            }
-            Err(error) => {
-                failure = Some(after(results.len(), error.into()));
-                break;
-            }
+    let mut counts = Counts { of: operations.count, ..Counts::default() };
+    let mut printer = Printer::new(globals.output);
+    let sent = loop {
+        let ops = match operations.next_batch() {
+            Ok(ops) if !ops.is_empty() => ops,
+            ended => break ended.map(drop),
+        };
+        let reads: Vec<bool> = ops.iter().map(|op| op.op == OpKind::Get).collect();
+        let results = match client.batch(&BatchRequest { ops, atomic: operations.is_atomic }).await
+        {
+            Ok(answer) => answer.results,
+            Err(error) => break Err(after(counts.answered, error.into())),
+        };
+        printer.print(&results);
+        counts.note(&results, &reads);
+        if may_be_overtaken(&results, &reads) {
+            break Ok(());
         }
-    }
-    match globals.output {
-        Format::Table => output::text(&results.iter().map(line).collect::<String>())?,
-        Format::Json => output::json(&serde_json::json!({ "results": &results }))?,
-    }
-    match failure {
-        Some(failure) => Err(failure),
-        None => verdict(&results, &reads),
-    }
+    };
+    let printed = printer.finish();
+    sent.and(counts.verdict()).and(printed)
 }
 
-/// Cuts operations into as many batches as they need.
-fn batches(ops: Vec<BatchOp>) -> Vec<Vec<BatchOp>> {
-    /// Well below what a node takes: keys and values are escaped on their way.
-    const BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
-    let text = |text: &Option<String>| text.as_ref().map_or(0, String::len);
-    let size = |op: &BatchOp| {
-        128 + text(&op.key) + text(&op.key_b64) + text(&op.value) + text(&op.value_b64)
-    };
-    let mut batches: Vec<Vec<BatchOp>> = vec![Vec::new()];
-    let mut bytes = 0;
-    for op in ops {
-        bytes += size(&op);
-        let last = batches.last_mut().expect("there is always one");
-        if !last.is_empty() && (last.len() == BATCH_OPS_MAX || bytes > BYTES_MAX) {
-            bytes = size(&op);
-            batches.push(vec![op]);
-        } else {
-            last.push(op);
-        }
+/// Prints results as they arrive. If that fails, the operations are still executed.
+struct Printer {
+    format: Format,
+    is_first: bool,
+    printed: Result<(), Failure>,
+}
+
+impl Printer {
+    fn new(format: Format) -> Self {
+        let start = if format == Format::Json { "{\n  \"results\": [" } else { "" };
+        Self { format, is_first: true, printed: output::text(start) }
     }
-    batches
+
+    fn print(&mut self, results: &[OpResult]) {
+        let render = |result| match self.format {
+            Format::Table => line(result),
+            Format::Json => {
+                let comma = if std::mem::take(&mut self.is_first) { "" } else { "," };
+                let json =
+                    serde_json::to_string_pretty(result).expect("it has only text and numbers");
+                format!("{comma}\n{json}").replace('\n', "\n    ")
+            }
+        };
+        let text: String = results.iter().map(render).collect();
+        self.printed = self.printed.clone().and_then(|()| output::text(&text));
+    }
+
+    fn finish(self) -> Result<(), Failure> {
+        self.printed?;
+        output::text(if self.format == Format::Json { "\n  ]\n}\n" } else { "" })
+    }
 }
 
 /// Whether a write may still take effect, or was left out behind such a one: what follows must not overtake it.
@@ -82,52 +89,61 @@ fn may_be_overtaken(results: &[OpResult], reads: &[bool]) -> bool {
     results.iter().zip(reads).any(|(result, is_read)| !is_read && is_open(result))
 }
 
-/// Whether all operations took effect. That a key is absent is an answer for those that read.
-fn verdict(results: &[OpResult], reads: &[bool]) -> Result<(), Failure> {
-    let has_failed = |(result, is_read): &(&OpResult, &bool)| {
-        let code = result.problem.as_ref().map(|problem| problem.code);
-        code.is_some_and(|code| !(**is_read && code == ProblemCode::NotFound))
-    };
-    let failures = results.iter().zip(reads).filter(has_failed).map(|(result, _)| result);
-    let (unknown, failed): (Vec<_>, Vec<_>) =
-        failures.partition(|result| result.outcome == Outcome::Unknown);
-    let of = reads.len();
-    let rest = match of.saturating_sub(results.len()) {
-        0 => String::new(),
-        rest => format!("; the last {rest} were not sent"),
-    };
-    match (unknown.len(), failed.len()) {
-        (0, 0) => Ok(()),
-        (0, failed) => {
-            let message = format!("{failed} of {of} operations failed{rest}");
-            Err(Failure::new(Exit::CheckFailed, message))
+/// How the operations have ended.
+#[derive(Debug, Default)]
+struct Counts {
+    of: usize,
+    answered: usize,
+    failed: usize,
+    unknown: usize,
+}
+
+impl Counts {
+    /// A read of an absent key has not failed.
+    fn note(&mut self, results: &[OpResult], reads: &[bool]) {
+        self.answered += results.len();
+        for (result, is_read) in results.iter().zip(reads) {
+            match result.problem.as_ref().map(|problem| problem.code) {
+                None => {}
+                Some(ProblemCode::NotFound) if *is_read => {}
+                Some(_) if result.outcome == Outcome::Unknown => self.unknown += 1,
+                Some(_) => self.failed += 1,
+            }
         }
-        (unknown, _) => {
-            let message = format!("the outcome of {unknown} of {of} operations is unknown{rest}");
-            Err(Failure::new(Exit::Unknown, message)
-                .with_hint("read the affected keys before you retry"))
+    }
+
+    /// Whether all operations took effect.
+    fn verdict(&self) -> Result<(), Failure> {
+        let of = self.of;
+        let rest = match of.saturating_sub(self.answered) {
+            0 => String::new(),
+            rest => format!("; the last {rest} were not sent"),
+        };
+        match (self.unknown, self.failed) {
+            (0, 0) => Ok(()),
+            (0, failed) => {
+                let message = format!("{failed} of {of} operations failed{rest}");
+                Err(Failure::new(Exit::CheckFailed, message))
+            }
+            (unknown, _) => {
+                let message =
+                    format!("the outcome of {unknown} of {of} operations is unknown{rest}");
+                Err(Failure::new(Exit::Unknown, message)
+                    .with_hint("read the affected keys before you retry"))
+            }
         }
     }
 }
 
-/// Reads one operation from each line; empty lines are left out.
-fn operations(text: &str) -> Result<Vec<BatchOp>, Failure> {
-    let lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty());
-    let parse = |(number, line)| {
-        serde_json::from_str(line)
-            .map_err(|error| Failure::usage(format!("invalid operation on line {number}: {error}")))
-    };
-    lines.map(parse).collect()
-}
-
 /// The status, then the value that was read, or why the operation failed.
 fn line(result: &OpResult) -> String {
-    let said = match (&result.problem, &result.value, &result.value_b64) {
-        (Some(problem), _, _) => &problem.detail,
-        (None, Some(value), _) | (None, None, Some(value)) => value,
+    let (mark, said) = match (&result.problem, &result.value, &result.value_b64) {
+        (Some(problem), _, _) => ("", &problem.detail),
+        (None, Some(value), _) => ("", value),
+        (None, None, Some(value)) => (" (base64)", value),
         (None, None, None) => return format!("{}\n", result.status),
     };
-    format!("{} {}\n", result.status, said.replace('\n', "\\n"))
+    format!("{}{mark} {}\n", result.status, said.replace('\n', "\\n"))
 }
 
 /// Says what was executed before a failure.
@@ -147,12 +163,10 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn each_line_is_an_operation_and_a_wrong_one_is_named() {
-        let text = "{\"op\":\"get\",\"key\":\"a\"}\n\n{\"op\":\"incr\",\"key\":\"b\",\"by\":2}\n";
-        assert_eq!(operations(text).unwrap().len(), 2);
-        let failure = operations("{\"op\":\"get\",\"key\":\"a\"}\n{\"op\":\"fly\"}").unwrap_err();
-        assert!(failure.message.starts_with("invalid operation on line 2"), "{}", failure.message);
+    fn verdict(results: &[OpResult], reads: &[bool]) -> Result<(), Failure> {
+        let mut counts = Counts { of: reads.len(), ..Counts::default() };
+        counts.note(results, reads);
+        counts.verdict()
     }
 
     #[test]

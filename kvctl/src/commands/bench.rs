@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::commands::get::parse_consistency;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
-use crate::input::parse_duration;
+use crate::input::{parse_amount, parse_duration, positive, within};
 use crate::interrupts::Interrupts;
 use crate::output::{self, Format, note};
 use crate::progress::Progress;
@@ -35,10 +35,10 @@ pub struct Args {
     #[arg(long, value_parser = parse_rate)]
     rate: Option<f64>,
     /// Maximum number of requests in flight.
-    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, default_value_t = 64, value_parser = positive::<u16>)]
     connections: u16,
     /// Number of keys.
-    #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 100_000, value_parser = positive::<u64>)]
     keys: u64,
     /// Size of each value in bytes.
     #[arg(long, default_value_t = 256, value_parser = parse_value_bytes)]
@@ -65,7 +65,7 @@ pub struct Args {
     #[arg(long, default_value = "bench-")]
     key_prefix: String,
     /// Number of load generator threads [default: one per core, at most 2].
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64))]
+    #[arg(long, value_parser = within(1_u16, 64))]
     threads: Option<u16>,
 }
 
@@ -276,7 +276,7 @@ fn parse_share(text: &str) -> Result<f64, String> {
 }
 
 fn parse_value_bytes(text: &str) -> Result<usize, String> {
-    match text.parse::<usize>() {
+    match parse_amount(text).map(|bytes| bytes as usize) {
         Ok(bytes) if bytes <= VALUE_BYTES_MAX_CAP => Ok(bytes),
         _ => Err(format!("expected a size from 0 to {VALUE_BYTES_MAX_CAP} bytes")),
     }

@@ -11,6 +11,7 @@ use crate::dev::layout::{DevNode, Layout, Manifest, Shape};
 use crate::dev::{process, up, wait};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
+use crate::input::whole;
 use crate::output::{self, Format, note};
 
 /// Arguments of `dev`.
@@ -65,10 +66,10 @@ struct Place {
 #[derive(Debug, clap::Args)]
 struct Up {
     /// Number of nodes [default: 3].
-    #[arg(long)]
+    #[arg(long, value_parser = whole::<usize>)]
     nodes: Option<usize>,
     /// Number of zones [default: 3].
-    #[arg(long)]
+    #[arg(long, value_parser = whole::<usize>)]
     zones: Option<usize>,
     /// Client port of the first node; each further node adds 10 [default: 7400].
     #[arg(long)]

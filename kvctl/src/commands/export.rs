@@ -48,10 +48,10 @@ pub struct Line {
     key_b64: Option<String>,
     /// The media type that is stored with the value.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub content_type: Option<String>,
+    content_type: Option<String>,
     /// When it expires, in unix milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub expires_at_ms: Option<u64>,
+    expires_at_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -62,11 +62,6 @@ impl Line {
     /// The key; none if there is none, or it is no base64.
     pub fn key_bytes(&self) -> Option<Bytes> {
         bytes_of(&self.key, &self.key_b64)
-    }
-
-    /// The value.
-    pub fn value_bytes(&self) -> Option<Bytes> {
-        bytes_of(&self.value, &self.value_b64)
     }
 }
 

@@ -5,13 +5,14 @@ use kvapi::hot_keys::{HOT_KEYS_PATH, HotKey, HotKeys};
 
 use crate::exit::Failure;
 use crate::globals::Globals;
+use crate::input::within;
 use crate::output::{self, Format};
 
 /// Arguments of `hot`.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Args {
     /// Number of keys to show in each table.
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u8).range(1..=100))]
+    #[arg(long, default_value_t = 10, value_parser = within(1_u8, 100))]
     limit: u8,
 }
 

@@ -1,155 +1,171 @@
-//! `kvctl import`: writes the keys in a file to a cluster.
+//! `kvctl import`: writes the keys in a file, or in a running Redis, to a cluster.
+//!
+//! A thread reads the source into chunks, so that a command that waits for its input can be interrupted.
+
+mod file;
+mod record;
+mod redis;
+mod sink;
 
 use std::cell::Cell;
-use std::fs::File;
-use std::io::{self, BufRead, BufReader};
 use std::path::PathBuf;
+use std::time::Duration;
 
-use kvapi::batch::{BATCH_OPS_MAX, BatchOp, OpKind, TtlField};
-use kvapi::moment::now_ms;
-use kvapi::paths::encode_key64;
-use kvapi::{Ttl, bulk};
-use tokio::sync::mpsc;
+use kvapi::{Client, ClientError, Outcome, bulk};
+use kvinput::quoted;
+use tokio::sync::{mpsc, oneshot};
 
-use crate::commands::export::{Line, is_marker};
-use crate::exit::Failure;
+use self::sink::{Chunk, Sink};
+use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
+use crate::input::{parse_duration, positive, trimmed};
 use crate::interrupts::unless_interrupted;
-use crate::output;
+use crate::output::{self, Format, count};
 use crate::progress::Progress;
-
-/// Bytes of lines that are sent at once.
-const BATCH_BYTES: usize = 2 << 20;
 
 /// Arguments of `import`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// File written by `kvctl export`, or - for standard input. Existing keys are overwritten.
+    /// A file, - for standard input, or redis://[USER:PASSWORD@]HOST[:PORT][/DB]. Existing keys are
+    /// overwritten.
     file: PathBuf,
+    /// Read and check the input and print the counts, but write nothing.
+    #[arg(long)]
+    dry_run: bool,
     /// Line number to start from, to resume an interrupted import.
-    #[arg(
-        long,
-        value_name = "NUMBER",
-        default_value_t = 1,
-        value_parser = clap::value_parser!(u64).range(1..)
-    )]
+    #[arg(long, value_name = "NUMBER", default_value_t = 1, value_parser = positive::<u64>)]
     from_line: u64,
+    /// Comma-separated fields or columns to ignore.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = trimmed)]
+    ignore_fields: Vec<String>,
+    /// TTL for etcd keys that have a lease [default: they do not expire].
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    lease_ttl: Option<Duration>,
 }
 
 /// Runs the command.
-pub async fn run(globals: &Globals, Args { file, from_line }: Args) -> Result<(), Failure> {
-    let name = file.display().to_string();
-    let unreadable = |error: io::Error| Failure::usage(format!("cannot read {name}: {error}"));
-    let (mut batches, total) = match file.as_os_str() == "-" {
-        true => (read(BufReader::new(io::stdin()), from_line), None),
-        false => {
-            let file = File::open(&file).map_err(unreadable)?;
-            let total = file.metadata().map_err(unreadable)?.len();
-            // How much of it is left out is not known.
-            (read(BufReader::new(file), from_line), Some(total).filter(|_| from_line == 1))
+pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
+    let url = args.file.to_str().filter(|it| redis::is_url(it)).map(str::to_owned);
+    let (is_dry, from_line) = (args.dry_run, args.from_line);
+    let progress = match url {
+        Some(_) if from_line > 1 => {
+            return Err(Failure::usage("--from-line applies only to files"));
         }
+        Some(_) => Progress::without_end("keys read"),
+        None => Progress::of_bytes(None, "read"),
     };
+    let ((sender, mut chunks), (end, ended)) = (mpsc::channel(1), oneshot::channel());
+    std::thread::spawn(move || {
+        let mut sink = Sink::new(sender);
+        let read = match url {
+            Some(url) => redis::read(&url, &mut sink),
+            None => file::read(&args, &mut sink),
+        };
+        // Nobody listens after a failed write.
+        let _ = end.send((sink.finish(), read));
+    });
     let client = globals.client();
-    let (done, mut expired) = (Cell::new(from_line - 1), 0_u64);
+    let done = Done { keys: Cell::new(0), unfit: Cell::new(0), line: Cell::new(from_line) };
     let work = async {
-        let progress = Progress::of_bytes(total, "imported");
-        while let Some(lines) = batches.recv().await {
-            let (mut ops, mut number, mut bytes) = (Vec::new(), done.get(), 0);
-            for line in lines.map_err(unreadable)? {
-                number += 1;
-                bytes += line.len() as u64 + 1;
-                if line.trim().is_empty() {
-                    continue;
-                }
-                let wrong = |reason| format!("line {number} of {name}: {reason}");
-                match parse(&line).map_err(|reason| Failure::usage(wrong(reason)))? {
-                    Parsed::Put(op) => ops.push(*op),
-                    Parsed::Expired => expired += 1,
-                    Parsed::Marker => output::note(&format!(
-                        "skipping line {number}: it is a restore or mirror marker"
-                    )),
-                }
+        while let Some(chunk) = chunks.recv().await {
+            let (position, total) = chunk.progress;
+            match is_dry {
+                true => done.note(&chunk.lines),
+                false => write(&client, chunk, &done).await?,
             }
-            bulk::execute(&client, ops).await?;
-            done.set(number);
-            progress.add(bytes);
+            progress.set_total(total);
+            progress.set(position);
         }
-        Ok(())
+        let (mut tally, read) = ended.await.expect("the reader does not panic");
+        tally.unfit += done.unfit.get();
+        done.line.set(tally.invalid_line.unwrap_or(done.line.get()));
+        read.map(|()| tally)
     };
     let left = || Failure::interrupted("the import is incomplete");
-    unless_interrupted(work, left).await.map_err(|failure| go_on(done.get(), failure))?;
-    let left_out = match expired {
-        0 => String::new(),
-        expired => format!("; skipped {} that had expired", output::count(expired, "key")),
-    };
-    output::note(&format!("{name} imported{left_out}"));
+    let tally = unless_interrupted(work, left).await;
+    progress.end();
+    let tally = tally.map_err(|failure| if is_dry { failure } else { done.explain(failure) })?;
+    tally.warnings().iter().for_each(|warning| output::note(&format!("warning: {warning}")));
+    let keys = done.keys.get();
+    match globals.output {
+        Format::Table if is_dry => {
+            output::note(&format!("dry run: {} would be imported{tally}", count(keys, "key")));
+        }
+        Format::Table => output::note(&format!("{} imported{tally}", count(keys, "key"))),
+        Format::Json => output::json(&tally.document(keys, is_dry))?,
+    }
+    match tally.unfit {
+        0 => Ok(()),
+        unfit => Err(Failure::new(
+            Exit::CheckFailed,
+            format!("the import is incomplete: {} cannot be stored", count(unfit, "key")),
+        )),
+    }
+}
+
+/// What has been written.
+struct Done {
+    keys: Cell<u64>,
+    /// Keys from Redis that were too large for this cluster.
+    unfit: Cell<u64>,
+    /// Everything before this line. The line itself may have more records.
+    line: Cell<u64>,
+}
+
+impl Done {
+    fn note(&self, lines: &[u64]) {
+        self.keys.set(self.keys.get() + lines.len() as u64);
+        self.line.set(lines.last().copied().unwrap_or(self.line.get()));
+    }
+
+    /// Adds what was written, and how to continue, to a failure.
+    fn explain(&self, failure: Failure) -> Failure {
+        let (keys, line) = (self.keys.get(), self.line.get());
+        let written = match (keys, failure.exit) {
+            (0, Exit::Usage) => "0 keys were written".to_owned(),
+            (0, _) => return failure,
+            (1, _) => "1 key was written before that".to_owned(),
+            _ => format!("{keys} keys were written before that"),
+        };
+        let resume = (keys > 0 && line > 1).then(|| format!("resume with --from-line {line}"));
+        let parts = [failure.hint.clone(), Some(written), resume].into_iter().flatten();
+        failure.with_hint(parts.collect::<Vec<_>>().join("; "))
+    }
+}
+
+async fn write(client: &Client, chunk: Chunk, done: &Done) -> Result<(), Failure> {
+    let Chunk { ops, lines, .. } = chunk;
+    match bulk::execute(client, ops.clone()).await {
+        Err(error) if is_about_a_key(&error) => {}
+        written => return Ok(written.map(|()| done.note(&lines))?),
+    }
+    // The error does not name its key.
+    for (op, line) in ops.into_iter().zip(lines) {
+        let key = quoted(&op.key_bytes().unwrap_or_default());
+        let Err(error) = bulk::execute(client, vec![op]).await else {
+            done.note(&[line]);
+            continue;
+        };
+        let is_too_large = error.problem().is_some_and(|problem| problem.status == 413);
+        let failure = Failure::from(error);
+        // A Redis has no lines to correct or to resume from.
+        if is_too_large && line == 0 {
+            output::note(&format!("warning: skipped the key {key}: {}", failure.message));
+            done.unfit.set(done.unfit.get() + 1);
+            continue;
+        }
+        done.line.set(line);
+        let place = if line > 0 { format!(" on line {line}") } else { String::new() };
+        let advice =
+            if is_too_large { "remove it, or raise value_bytes_max on the nodes; " } else { "" };
+        let failure =
+            Failure { message: format!("key {key}{place}: {}", failure.message), ..failure };
+        return Err(failure.with_hint(format!("{advice}some of the next keys may be written too")));
+    }
     Ok(())
 }
 
-/// Lines from one on, as many as are sent at once, until there are none. They are read by a thread of their own: who
-/// waits for standard input can be interrupted then.
-fn read(
-    file: impl BufRead + Send + 'static,
-    from_line: u64,
-) -> mpsc::Receiver<io::Result<Vec<String>>> {
-    let (sender, batches) = mpsc::channel(1);
-    let skipped = usize::try_from(from_line - 1).unwrap_or(usize::MAX);
-    std::thread::spawn(move || {
-        let mut lines = file.lines().skip(skipped);
-        loop {
-            let batch = next_batch(&mut lines);
-            let is_last = batch.as_ref().map_or(true, Vec::is_empty);
-            if sender.blocking_send(batch).is_err() || is_last {
-                return;
-            }
-        }
-    });
-    batches
-}
-
-fn next_batch(lines: &mut impl Iterator<Item = io::Result<String>>) -> io::Result<Vec<String>> {
-    let (mut batch, mut bytes) = (Vec::new(), 0);
-    while batch.len() < BATCH_OPS_MAX && bytes < BATCH_BYTES {
-        let Some(line) = lines.next().transpose()? else { break };
-        bytes += line.len();
-        batch.push(line);
-    }
-    Ok(batch)
-}
-
-/// Says where to go on after a failure.
-fn go_on(done: u64, failure: Failure) -> Failure {
-    match done {
-        0 => failure,
-        done => failure
-            .with_hint(format!("{done} lines were imported; resume with --from-line {}", done + 1)),
-    }
-}
-
-enum Parsed {
-    Put(Box<BatchOp>),
-    Expired,
-    Marker,
-}
-
-fn parse(line: &str) -> Result<Parsed, String> {
-    let line: Line = serde_json::from_str(line).map_err(|error| error.to_string())?;
-    let key = line.key_bytes().ok_or("missing `key` or `key_b64`")?;
-    kvapi::paths::decode_key64(&encode_key64(&key)).map_err(|error| error.to_string())?;
-    let value = line.value_bytes().ok_or("missing `value` or `value_b64`")?;
-    if is_marker(&key) {
-        return Ok(Parsed::Marker);
-    }
-    let ttl = match line.expires_at_ms {
-        None => None,
-        Some(at_ms) if at_ms <= now_ms() => return Ok(Parsed::Expired),
-        Some(at_ms) => Some(TtlField::Text(Ttl::Until(at_ms).to_string())),
-    };
-    let (value_b64, content_type) = (Some(encode_key64(&value)), line.content_type);
-    Ok(Parsed::Put(Box::new(BatchOp {
-        value_b64,
-        content_type,
-        ttl,
-        ..bulk::op(OpKind::Put, &key)
-    })))
+fn is_about_a_key(error: &ClientError) -> bool {
+    let problem = error.problem().filter(|problem| problem.outcome != Outcome::Unknown);
+    problem.is_some_and(|problem| matches!(problem.status, 400 | 403 | 413 | 422))
 }

@@ -11,6 +11,7 @@ use crate::commands::migrate::throttle;
 use crate::credentials::Credentials;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
+use crate::input::{trimmed, whole};
 use crate::output::{self, Format};
 
 /// Pause between two looks at a cluster whose partitions elect their first leaders.
@@ -24,6 +25,7 @@ pub struct Args {
         long = "initial-nodes",
         alias = "founders",
         value_delimiter = ',',
+        value_parser = trimmed,
         value_name = "ADDRESSES"
     )]
     founders: Vec<String>,
@@ -31,10 +33,10 @@ pub struct Args {
     #[arg(long, default_value_t = 256, value_parser = parse_partitions)]
     partitions: u32,
     /// Number of replicas per partition.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 3, value_parser = whole::<u8>)]
     replication_factor: u8,
     /// Virtual nodes (vnodes) per unit of node weight; used only with --policy random.
-    #[arg(long, default_value_t = 128)]
+    #[arg(long, default_value_t = 128, value_parser = whole::<u32>)]
     vnodes_per_node: u32,
     /// Placement policy: balanced or random.
     #[arg(long, default_value = "balanced", value_parser = parse_policy)]
@@ -172,7 +174,7 @@ fn zone_warning(redundancy: &RedundancyStatus, copies: usize) -> Option<String> 
 
 /// A power of two that a cluster can have.
 pub fn parse_partitions(text: &str) -> Result<u32, String> {
-    let count = text.parse().map_err(|_| "expected a number".to_owned())?;
+    let count = whole(text)?;
     let bits = placement::PartitionBits::from_count(count).map_err(|error| error.to_string())?;
     Ok(bits.count())
 }

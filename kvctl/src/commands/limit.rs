@@ -10,6 +10,7 @@ use kvapi::rate_limits::{RATE_LIMITS_PATH, RateLimit, RateLimits};
 
 use crate::exit::Failure;
 use crate::globals::Globals;
+use crate::input::whole;
 use crate::output::{self, Format};
 
 /// Arguments of `limit`.
@@ -42,10 +43,10 @@ enum Command {
 #[group(required = true, multiple = true)]
 struct Limit {
     /// Reads per second [default: unlimited].
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = whole::<u64>)]
     reads: Option<u64>,
     /// Writes per second [default: unlimited].
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = whole::<u64>)]
     writes: Option<u64>,
 }
 

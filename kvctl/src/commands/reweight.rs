@@ -6,6 +6,7 @@ use placement::NodeName;
 use crate::commands::change::{When, stage};
 use crate::exit::Failure;
 use crate::globals::Globals;
+use crate::input::positive;
 
 /// Arguments of `reweight`.
 #[derive(Debug, clap::Args)]
@@ -13,7 +14,7 @@ pub struct Args {
     /// Name of the node.
     node: NodeName,
     /// New weight, 1 or more: the node's share of the data relative to other nodes.
-    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(value_parser = positive::<u32>)]
     weight: u32,
     #[command(flatten)]
     when: When,

@@ -10,6 +10,7 @@ use serde::Serialize;
 
 use crate::exit::Failure;
 use crate::globals::Globals;
+use crate::input::whole;
 use crate::listing::Listing;
 use crate::output::{Format, printable};
 
@@ -23,7 +24,7 @@ pub struct Args {
     #[arg(long)]
     values: bool,
     /// Stop after this many keys.
-    #[arg(long, value_name = "NUMBER")]
+    #[arg(long, value_name = "NUMBER", value_parser = whole::<u64>)]
     limit: Option<u64>,
     /// List keys partition by partition, which is faster than key order.
     #[arg(long)]

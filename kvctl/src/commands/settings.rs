@@ -7,6 +7,7 @@ use kvapi::plans::SettingsRequest;
 use crate::commands::migrate::throttle;
 use crate::exit::Failure;
 use crate::globals::Globals;
+use crate::input::whole;
 
 /// Arguments of `settings`. Without any, the settings are shown.
 #[derive(Debug, clap::Args)]
@@ -18,7 +19,7 @@ pub struct Args {
     #[arg(long, value_parser = throttle::parse_span, value_name = "DURATION")]
     repair_after: Option<Duration>,
     /// Number of voters in the membership service, 3 or 5.
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", value_parser = whole::<u32>)]
     membership_voters: Option<u32>,
     /// Interval between automatic scrubs, such as 168h; 0 disables them.
     #[arg(long, value_parser = throttle::parse_span, value_name = "DURATION")]

@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
+use crate::input::whole;
 use crate::interrupts::unless_interrupted;
 use crate::libraries::Stderr;
 use crate::output;
@@ -46,16 +47,16 @@ enum Command {
 #[derive(Clone, Debug, clap::Args)]
 struct ReportArgs {
     /// Number of nodes.
-    #[arg(long, default_value_t = 120)]
+    #[arg(long, default_value_t = 120, value_parser = whole::<u32>)]
     nodes: u32,
     /// Number of zones.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 3, value_parser = whole::<u32>)]
     zones: u32,
     /// Number of partitions, a power of two.
-    #[arg(long, default_value_t = 4096)]
+    #[arg(long, default_value_t = 4096, value_parser = whole::<u32>)]
     partitions: u32,
     /// Number of keys to generate.
-    #[arg(long, default_value_t = 1_000_000)]
+    #[arg(long, default_value_t = 1_000_000, value_parser = whole::<u64>)]
     keys: u64,
     /// Random seed.
     #[arg(long, default_value_t = 1)]

@@ -7,7 +7,7 @@ use kvapi::{Client, ClientError};
 
 use crate::exit::Failure;
 use crate::globals::Globals;
-use crate::input::{parse_amount, parse_duration};
+use crate::input::{parse_amount, positive};
 use crate::output::{self, Format, bytes, entry, span};
 
 /// Arguments of `migrate throttle`. Without any, the settings are shown.
@@ -19,7 +19,7 @@ pub struct Args {
     #[arg(long, value_parser = parse_amount, value_name = "BYTES")]
     bytes_per_second: Option<u64>,
     /// Maximum concurrent transfers per node and direction.
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
+    #[arg(long, value_parser = positive::<u32>, value_name = "N")]
     moves_per_node: Option<u32>,
     /// Grace period: how long old replicas are kept for a rollback, such as 1h or 30m.
     #[arg(long, value_parser = parse_span, value_name = "DURATION")]
@@ -152,8 +152,5 @@ async fn confirm_shorter_grace(client: &Client, grace_ms: u64) -> Result<(), Fai
 
 /// Parses a duration that may be none at all.
 pub fn parse_span(text: &str) -> Result<Duration, String> {
-    match text {
-        "0" | "0s" => Ok(Duration::ZERO),
-        text => parse_duration(text),
-    }
+    kvinput::value::duration(text)
 }

@@ -14,7 +14,7 @@ use serde::Serialize;
 use crate::commands::init::{parse_partitions, parse_policy};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
-use crate::input::parse_amount;
+use crate::input::{parse_amount, whole};
 use crate::output::{self, Format, bytes, entry};
 
 /// Arguments of `ring diff`.
@@ -30,25 +30,25 @@ pub struct Args {
     #[arg(long, value_parser = parse_span, value_name = "FROM..TO", conflicts_with = "nodes")]
     synthetic: Option<Span>,
     /// Compare hypothetical rings, starting from this many nodes.
-    #[arg(long)]
+    #[arg(long, value_parser = whole::<u32>)]
     nodes: Option<u32>,
     /// Number of nodes to add to --nodes.
-    #[arg(long, default_value_t = 1, requires = "nodes")]
+    #[arg(long, default_value_t = 1, requires = "nodes", value_parser = whole::<u32>)]
     add: u32,
     /// Number of zones in hypothetical rings.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 3, value_parser = whole::<u32>)]
     zones: u32,
     /// Number of partitions in hypothetical rings, a power of two.
     #[arg(long, default_value_t = 4096, value_parser = parse_partitions)]
     partitions: u32,
     /// Number of replicas per partition in hypothetical rings.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 3, value_parser = whole::<u8>)]
     replication_factor: u8,
     /// Placement policy of hypothetical rings: balanced or random.
     #[arg(long, default_value = "balanced", value_parser = parse_policy)]
     policy: TokenPolicy,
     /// Virtual nodes (vnodes) per unit of node weight; used only with --policy random.
-    #[arg(long, default_value_t = 128)]
+    #[arg(long, default_value_t = 128, value_parser = whole::<u32>)]
     vnodes_per_node: u32,
     /// Total data size before replication, such as 24TiB, to estimate how much data moves.
     #[arg(long, value_parser = parse_amount)]

@@ -12,7 +12,7 @@ use studies::{
 use super::live;
 use crate::exit::Failure;
 use crate::globals::Globals;
-use crate::input::parse_amount;
+use crate::input::{parse_amount, positive, whole, within};
 
 /// Arguments of `simulate balance`.
 #[derive(Clone, Debug, clap::Args)]
@@ -24,10 +24,10 @@ pub struct BalanceArgs {
     #[command(flatten)]
     live: LiveArgs,
     /// Maximum vnodes per unit of weight; the sweep doubles from 1 up to this number.
-    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=65536))]
+    #[arg(long, default_value_t = 1024, value_parser = within(1_u32, 65536))]
     vnodes_max: u32,
     /// Number of random rings to average over.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
+    #[arg(long, default_value_t = 5, value_parser = within(1_u32, 1000))]
     rings: u32,
     /// Minimum relative drop in overload (max/mean - 1) for a doubling of vnodes to count as an
     /// improvement.
@@ -53,7 +53,7 @@ pub struct ChangeArgs {
     #[command(flatten)]
     event: EventArgs,
     /// Weight of the joining node.
-    #[arg(long, default_value_t = 1, requires = "join")]
+    #[arg(long, default_value_t = 1, requires = "join", value_parser = whole::<u32>)]
     weight: u32,
     #[command(flatten)]
     fleet: FleetArgs,
@@ -64,7 +64,7 @@ pub struct ChangeArgs {
     #[command(flatten)]
     live: LiveArgs,
     /// Number of sampled keys to check individually against the ring diff.
-    #[arg(long, default_value_t = 10_000)]
+    #[arg(long, default_value_t = 10_000, value_parser = whole::<u64>)]
     proof_keys: u64,
 }
 
@@ -111,19 +111,19 @@ impl ChangeArgs {
 #[derive(Clone, Debug, clap::Args)]
 pub struct StrategiesArgs {
     /// Number of equally weighted nodes before one is added or removed.
-    #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u32).range(2..=4095))]
+    #[arg(long, default_value_t = 120, value_parser = within(2_u32, 4095))]
     nodes: u32,
     /// Index of the node to remove, starting at 1 [default: the middle node].
-    #[arg(long)]
+    #[arg(long, value_parser = whole::<u32>)]
     remove: Option<u32>,
     /// Comma-separated weights, one per node, to test whether each strategy honours weights.
-    #[arg(long, value_delimiter = ',', default_value = "1,2,4")]
+    #[arg(long, value_delimiter = ',', default_value = "1,2,4", value_parser = whole::<u32>)]
     weights: Vec<u32>,
     /// Number of partitions in the rings and the fixed table.
-    #[arg(long, default_value_t = 4096)]
+    #[arg(long, default_value_t = 4096, value_parser = whole::<u32>)]
     partitions: u32,
     /// Vnodes per unit of weight on the random ring.
-    #[arg(long, default_value_t = 128)]
+    #[arg(long, default_value_t = 128, value_parser = whole::<u32>)]
     vnodes: u32,
     /// Total data size, such as 24TiB, to estimate how much data moves.
     #[arg(long, value_parser = parse_amount)]
@@ -153,7 +153,7 @@ pub struct HotKeyArgs {
     #[arg(long, value_delimiter = ',', default_value = "0.2,0.4", value_parser = parse_fraction)]
     shares: Vec<f64>,
     /// Comma-separated vnode counts per unit of weight.
-    #[arg(long, value_delimiter = ',', default_value = "100,1000")]
+    #[arg(long, value_delimiter = ',', default_value = "100,1000", value_parser = whole::<u32>)]
     vnodes: Vec<u32>,
     /// The hot key.
     #[arg(long, default_value = "hot")]
@@ -171,28 +171,28 @@ impl HotKeyArgs {
 #[derive(Clone, Debug, clap::Args)]
 pub struct CacheArgs {
     /// Number of cache servers.
-    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(2..=1000))]
+    #[arg(long, default_value_t = 10, value_parser = within(2_u32, 1000))]
     servers: u32,
     /// Capacity of each server, in keys.
-    #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    #[arg(long, default_value_t = 20_000, value_parser = within(1_u32, 10_000_000))]
     capacity: u32,
     /// Number of keys.
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 1_000_000, value_parser = positive::<u64>)]
     keys: u64,
     /// Number of requests; the server joins or leaves halfway through.
-    #[arg(long, default_value_t = 4_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 4_000_000, value_parser = positive::<u64>)]
     requests: u64,
     /// Exponent of the Zipf distribution.
     #[arg(long, default_value_t = 0.99)]
     zipf_exponent: f64,
     /// Number of time windows to report the hit ratio for.
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(2..=10_000))]
+    #[arg(long, default_value_t = 60, value_parser = within(2_u32, 10_000))]
     windows: u32,
     /// Random seed.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Number of partitions, a power of two.
-    #[arg(long, default_value_t = 4096)]
+    #[arg(long, default_value_t = 4096, value_parser = whole::<u32>)]
     partitions: u32,
     #[command(flatten)]
     policy: PolicyArgs,
@@ -221,19 +221,19 @@ const MADE_UP: [&str; 4] = ["keys", "dist", "zipf_exponent", "sizes"];
 #[derive(Clone, Debug, clap::Args)]
 struct FleetArgs {
     /// Number of nodes.
-    #[arg(long, default_value_t = 120)]
+    #[arg(long, default_value_t = 120, value_parser = whole::<u32>)]
     nodes: u32,
     /// Number of zones; nodes are assigned round-robin.
-    #[arg(long, default_value_t = 3)]
+    #[arg(long, default_value_t = 3, value_parser = whole::<u32>)]
     zones: u32,
     /// Comma-separated node weights, assigned round-robin within each zone.
-    #[arg(long, value_delimiter = ',', default_value = "1")]
+    #[arg(long, value_delimiter = ',', default_value = "1", value_parser = whole::<u32>)]
     weights: Vec<u32>,
     /// Number of partitions, a power of two.
-    #[arg(long, default_value_t = 4096)]
+    #[arg(long, default_value_t = 4096, value_parser = whole::<u32>)]
     partitions: u32,
     /// Replication factor: the number of replicas per partition.
-    #[arg(long, alias = "replication-factor", default_value_t = 3)]
+    #[arg(long, alias = "replication-factor", default_value_t = 3, value_parser = whole::<u8>)]
     rf: u8,
 }
 
@@ -244,7 +244,7 @@ struct PolicyArgs {
     #[arg(long, value_enum, default_value_t = PolicyArg::Balanced)]
     policy: PolicyArg,
     /// Vnodes per unit of weight; used only with --policy random.
-    #[arg(long, default_value_t = 128)]
+    #[arg(long, default_value_t = 128, value_parser = whole::<u32>)]
     vnodes: u32,
 }
 
@@ -261,7 +261,7 @@ enum PolicyArg {
 #[derive(Clone, Debug, clap::Args)]
 struct WorkloadArgs {
     /// Number of keys to generate.
-    #[arg(long, default_value_t = 1_000_000, value_parser = parse_keys)]
+    #[arg(long, default_value_t = 1_000_000, value_parser = within(1_u64, 1_000_000_000_000))]
     keys: u64,
     /// Random seed for keys, sizes, requests and node IDs.
     #[arg(long, default_value_t = 1)]
@@ -279,7 +279,7 @@ struct WorkloadArgs {
     #[arg(long, value_name = "FILE", conflicts_with_all = MADE_UP)]
     input: Option<PathBuf>,
     /// Number of threads [default: one per core].
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    #[arg(long, value_parser = within(1_u16, 1024))]
     threads: Option<u16>,
 }
 
@@ -339,13 +339,6 @@ fn setup(
     Ok(Setup { fleet, workload, cluster })
 }
 
-fn parse_keys(text: &str) -> Result<u64, String> {
-    match text.parse::<u64>() {
-        Ok(keys) if (1..=1_000_000_000_000).contains(&keys) => Ok(keys),
-        _ => Err("expected a number from 1 to 10^12".to_owned()),
-    }
-}
-
 fn parse_sizes(text: &str) -> Result<Sizes, String> {
     let wrong = || "expected N, lognormal:MEDIAN:SIGMA or file:PATH".to_owned();
     if let Some(path) = text.strip_prefix("file:") {
@@ -356,14 +349,14 @@ fn parse_sizes(text: &str) -> Result<Sizes, String> {
         let number = |text: &str| text.parse::<f64>().map_err(|_| wrong());
         return Ok(Sizes::LogNormal(number(median)?, number(sigma)?));
     }
-    match text.parse::<u64>() {
+    match parse_amount(text) {
         Ok(bytes) if bytes <= 1 << 40 => Ok(Sizes::Constant(bytes)),
         _ => Err(wrong()),
     }
 }
 
 fn parse_fraction(text: &str) -> Result<f64, String> {
-    match text.parse::<f64>() {
+    match text.trim().parse::<f64>() {
         Ok(fraction) if fraction > 0.0 && fraction < 1.0 => Ok(fraction),
         _ => Err("expected a number between 0 and 1, exclusive".to_owned()),
     }

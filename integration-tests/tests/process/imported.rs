@@ -1,0 +1,173 @@
+//! `kvctl import` and `kvctl batch` with files as people bring them, and with real servers as sources.
+
+mod servers;
+
+use std::process::Output;
+
+use anyhow::ensure;
+use integration_tests::cluster::{Cluster, ClusterOptions};
+use integration_tests::plans::{kvctl, kvctl_ok};
+use kvapi::moment::now_ms;
+use serde_json::{Value, json};
+
+const LINES: &str =
+    "{\"key\":\"app/host\",\"value\":\"db1\"}\n{\"key\":\"app/city\",\"value\":\"Zürich\"}\n";
+const ETCD_KEYS: [&str; 2] = [
+    r#"{"key":"YXBwL2NpdHk=","create_revision":3,"mod_revision":3,"version":1,"value":"WsO8cmljaA=="}"#,
+    r#"{"key":"YXBwL2hvc3Q=","create_revision":2,"mod_revision":2,"version":1,"value":"ZGIx"}"#,
+];
+
+/// Runs a command on a file with these contents.
+async fn run(cluster: &Cluster, arguments: &[&str], contents: &[u8]) -> anyhow::Result<Output> {
+    let file = tempfile::NamedTempFile::new()?;
+    std::fs::write(file.path(), contents)?;
+    kvctl(cluster, &[arguments, &[&file.path().display().to_string()]].concat()).await
+}
+
+fn stderr(output: &Output) -> String {
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+/// Returns all keys as they are exported, in order, and deletes them.
+async fn take_keys(cluster: &Cluster) -> anyhow::Result<Vec<Value>> {
+    let exported = kvctl_ok(cluster, &["export", "-"]).await?;
+    let mut keys: Vec<Value> =
+        exported.lines().map(serde_json::from_str).collect::<Result<_, _>>()?;
+    keys.sort_by_key(|it| it["key"].as_str().map(str::to_owned));
+    let delete = |it: &Value| json!({"op": "delete", "key": it["key"], "key_b64": it["key_b64"]});
+    let deletes = Value::Array(keys.iter().map(delete).collect()).to_string();
+    let deleted = run(cluster, &["batch"], deletes.as_bytes()).await?;
+    ensure!(deleted.status.success(), "{}", stderr(&deleted));
+    Ok(keys)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_format_gives_the_same_keys() -> anyhow::Result<()> {
+    let cluster = Cluster::start(ClusterOptions::default()).await?;
+    let windows = format!("\u{feff}{}", LINES.replace('\n', "\r\n"));
+    let plain = tempfile::NamedTempFile::new()?;
+    std::fs::write(plain.path(), LINES)?;
+    let files: [Vec<u8>; 11] = [
+        LINES.into(),
+        windows.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+        windows.into(),
+        std::process::Command::new("gzip").arg("-c").arg(plain.path()).output()?.stdout,
+        format!("[{}]", LINES.trim().replace('\n', ",")).into(),
+        "key,value\napp/host,db1\napp/city,Zürich\n".into(),
+        "Value;TTL;Key;Note\r\ndb1;;app/host;x\r\nZürich;-1;app/city;\r\n".into(),
+        format!(r#"{{"header":{{"revision":3}},"kvs":[{}],"count":2}}"#, ETCD_KEYS.join(",")).into(),
+        ETCD_KEYS.join("\n").into(),
+        "[\n\t{\n\t\t\"key\": \"app/city\",\n\t\t\"flags\": 0,\n\t\t\"value\": \"WsO8cmljaA==\"\n\t},\n\
+         \t{\"key\": \"app/host\", \"flags\": 0, \"value\": \"ZGIx\"}\n]".into(),
+        "key,value,flags\napp/host,db1,0\napp/city,Zürich,1\n".into(),
+    ];
+    let want =
+        [json!({"key": "app/city", "value": "Zürich"}), json!({"key": "app/host", "value": "db1"})];
+    for file in files {
+        let said = stderr(&run(&cluster, &["import"], &file).await?);
+        let keys = take_keys(&cluster).await?;
+        let file = String::from_utf8_lossy(&file);
+        ensure!(said.ends_with("2 keys imported\n") && keys == want, "{file}: {said} {keys:?}");
+    }
+    let said = stderr(&run(&cluster, &["import", "--dry-run"], LINES.as_bytes()).await?);
+    ensure!(said == "dry run: 2 keys would be imported\n", "{said}");
+    let empty = run(&cluster, &["import"], b"").await?;
+    ensure!(empty.status.success() && stderr(&empty) == "0 keys imported\n");
+    ensure!(take_keys(&cluster).await?.is_empty());
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expiry_times_and_values_that_are_not_strings_are_kept() -> anyhow::Result<()> {
+    let cluster = Cluster::start(ClusterOptions::default()).await?;
+    let file = r#"
+        {"key":"a","value":5432.10,"expires_at_ms":4900000000000.0}
+        {"key":"b","value":{"name": "my shop", "id": 12345678901234567890123},"ttl":600}
+        {"key":"c","value":"gone","expires_at_ms":1700000000000}"#;
+    let began = now_ms();
+    let said = stderr(&run(&cluster, &["import"], file.as_bytes()).await?);
+    ensure!(said == "2 keys imported; skipped 1 key that had expired\n", "{said}");
+    let keys = take_keys(&cluster).await?;
+    ensure!(
+        keys[0] == json!({"key": "a", "value": "5432.10", "expires_at_ms": 4_900_000_000_000_u64})
+    );
+    ensure!(keys[1]["value"] == r#"{"name":"my shop","id":12345678901234567890123}"#, "{keys:?}");
+    let expires = keys[1]["expires_at_ms"].as_u64().unwrap_or_default();
+    ensure!((began + 599_000..now_ms() + 601_000).contains(&expires), "{keys:?}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_ambiguous_stops_the_import_with_its_cause() -> anyhow::Result<()> {
+    let cluster = Cluster::start(ClusterOptions::default()).await?;
+    let first = "{\"key\":\"a\",\"value\":\"1\"}\n";
+    let second = |line: &str| format!("{first}{line}\n{LINES}").into_bytes();
+    let cases: [(Vec<u8>, &str, usize); 13] = [
+        (second(r#"{"key":"x","flags":0,"value":"test"}"#), "only some records", 1),
+        (b"key;value;ttl\na;1;\nb;1;3.600\n".into(), "the point in the ttl is ambiguous", 1),
+        (b"key,value\r\na,1\r\nb\0,\x002\0\r\0\n\0".into(), "UTF-16", 1),
+        (second(r#"{"key":"x","value":"#), "line 2 of", 1),
+        (
+            second(r#"{"op":"put","key":"x","value":"1"}"#),
+            "\"op\" belongs to a batch: run this file with `kvctl batch`",
+            1,
+        ),
+        (second(r#"{"key":"x","value":"1","expires":5}"#), "unknown field \"expires\"", 1),
+        (second(r#"{"key":"x","value":"1","expires_at_ms":1900000000}"#), "looks like seconds", 1),
+        (second(r#"{"key":"x","value":"1","ttl":0}"#), "invalid ttl \"0\"", 1),
+        (second(r#"{"key":"x","value":"1","Value":"2"}"#), "duplicate field \"Value\"", 1),
+        (b"key,value\na,1\nb,Z\xfcrich\n".into(), "not UTF-8", 1),
+        (b"key,value,ttl_minutes\na,1,5\n".into(), "unknown field \"ttl_minutes\"", 0),
+        (b"a,1\nb,2\n".into(), "CSV with a header", 0),
+        (b"REDIS0011\xfa\x09redis-ver".into(), "import from the running Redis", 0),
+    ];
+    for (file, cause, written) in cases {
+        let output = run(&cluster, &["import"], &file).await?;
+        let said = stderr(&output);
+        ensure!(output.status.code() == Some(2) && said.contains(cause), "{cause}: {said}");
+        ensure!(
+            said.matches(" line ").count() <= 1 && said.contains(&format!("{written} key")),
+            "{said}"
+        );
+        ensure!(said.contains("resume with --from-line") == (written > 0), "{said}");
+        ensure!(take_keys(&cluster).await?.len() == written, "{cause}");
+    }
+    let resumed = run(&cluster, &["import", "--from-line", "3"], &second("{")).await?;
+    ensure!(resumed.status.success() && take_keys(&cluster).await?.len() == 2);
+    let large = second(&json!({"key": "large", "value": "x".repeat(2 << 20)}).to_string());
+    let said = stderr(&run(&cluster, &["import"], &large).await?);
+    ensure!(
+        said.contains("key \"large\" on line 2") && said.ends_with("--from-line 2\n"),
+        "{said}"
+    );
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_batch_is_checked_whole_and_read_in_every_form() -> anyhow::Result<()> {
+    let cluster = Cluster::start(ClusterOptions::default()).await?;
+    let ops = [r#"{"op":"put","key":"{v}a","value":"x\u0000"}"#, r#"{"op":"get","key":"{v}a"}"#];
+    for file in [
+        format!("\u{feff}{}\r\n", ops.join("\r\n")),
+        format!("[\n{}\n]", ops.join(",\n")),
+        format!("{{\"ops\": [\n{}\n]}}", ops.join(",\n")),
+    ] {
+        let output = run(&cluster, &["batch"], file.as_bytes()).await?;
+        ensure!(output.stdout == b"204\n200 (base64) eAA=\n", "{file}: {output:?}");
+    }
+    ensure!(take_keys(&cluster).await?.len() == 1);
+
+    let failing = r#"{"op":"put","key":"{v}b","value":"1","if_match":"*"}"#;
+    let atomic = format!(r#"{{"ops": [{}, {failing}], "atomic": true}}"#, ops[0]);
+    let counts = "{\"op\":\"incr\",\"key\":\"n\",\"by\":2.0,\"ttl\":\"1h\"}\n".repeat(2500);
+    let late =
+        [r#"{"op":"fly"}"#, r#"{"op":"put","key":"b"}"#, r#"{"op":"incr","key":"b","ttl":0}"#];
+    for file in late.map(|op| format!("{counts}{op}")).into_iter().chain([atomic]) {
+        ensure!(!run(&cluster, &["batch"], file.as_bytes()).await?.status.success());
+        ensure!(take_keys(&cluster).await?.is_empty());
+    }
+    let output = run(&cluster, &["batch", "-o", "json"], counts.as_bytes()).await?;
+    let printed: Value = serde_json::from_slice(&output.stdout)?;
+    ensure!(printed["results"][2499]["value"] == "5000", "{}", stderr(&output));
+    cluster.finish()
+}

@@ -1,0 +1,174 @@
+//! Reads the operations of `kvctl batch`. The file is checked completely before any of it is executed, and the checked
+//! operations wait in a temporary file if they do not fit in one batch.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Lines, Seek, Write};
+use std::path::Path;
+
+use kvapi::batch::{
+    BATCH_BYTES_MAX, BATCH_OPS_MAX, BatchOp, OpKind, TtlField, VersionField, decode_base64,
+};
+use kvapi::headers::parse_etag;
+use kvapi::{KEY_BYTES_MAX, Ttl};
+use kvinput::json::{self, Envelope, Item, Items};
+use kvinput::text::Text;
+use kvinput::{Error, value};
+use serde_json::{Map, Value};
+
+use crate::exit::{Exit, Failure};
+use crate::input::{open, unreadable};
+
+/// The body of `POST /v1/batch`.
+const BODY: Envelope = Envelope { list: "ops", others: &["atomic"] };
+/// Well below what a node takes.
+const BYTES_MAX: usize = BATCH_BYTES_MAX / 4;
+
+/// Valid operations, in their order.
+pub struct Operations {
+    pub count: usize,
+    pub is_atomic: bool,
+    first: Vec<BatchOp>,
+    /// The other batches, one on each line.
+    rest: Option<Lines<BufReader<File>>>,
+}
+
+impl Operations {
+    /// Reads and checks a file.
+    pub fn check(path: &Path, mut is_atomic: bool) -> Result<Self, Failure> {
+        let failed = |error: Error| unreadable(path, error);
+        let text = Text::new(open(path)?.0).map_err(|error| failed(error.into()))?;
+        let mut items = Items::new(text, BODY);
+        let (mut batches, mut count) = (Batches::default(), 0);
+        while let Some(item) = items.read().map_err(failed)? {
+            if item.field.is_some() {
+                let invalid =
+                    |reason| failed(Error::at(item.line, format!("invalid `atomic`: {reason}")));
+                is_atomic |= value::boolean(item.text.trim_matches('"')).map_err(invalid)?;
+                continue;
+            }
+            batches.push(parse(&item).map_err(failed)?, item.text.len()).map_err(no_spool)?;
+            count += 1;
+        }
+        if is_atomic && count > BATCH_OPS_MAX {
+            let message =
+                format!("an atomic batch has at most {BATCH_OPS_MAX} operations, not {count}");
+            return Err(Failure::usage(message));
+        }
+        let (first, rest) = batches.finish().map_err(no_spool)?;
+        Ok(Self { count, is_atomic, first, rest })
+    }
+
+    /// The operations of the next request; none at the end.
+    pub fn next_batch(&mut self) -> Result<Vec<BatchOp>, Failure> {
+        let mut ops = std::mem::take(&mut self.first);
+        while let Some(rest) = self.rest.as_mut().filter(|_| ops.is_empty() || self.is_atomic) {
+            let Some(line) = rest.next() else { break };
+            let batch = line.and_then(|line| Ok(serde_json::from_str::<Vec<BatchOp>>(&line)?));
+            ops.extend(batch.map_err(no_spool)?);
+        }
+        Ok(ops)
+    }
+}
+
+fn no_spool(error: io::Error) -> Failure {
+    Failure::new(Exit::CheckFailed, format!("cannot use a temporary file: {error}"))
+        .with_hint("set TMPDIR to a directory with free space")
+}
+
+/// Cuts operations into as many batches as they need.
+#[derive(Default)]
+struct Batches {
+    last: Vec<BatchOp>,
+    bytes: usize,
+    spool: Option<BufWriter<File>>,
+}
+
+impl Batches {
+    fn push(&mut self, op: BatchOp, bytes: usize) -> io::Result<()> {
+        let is_full = self.last.len() == BATCH_OPS_MAX || self.bytes + bytes > BYTES_MAX;
+        if is_full && !self.last.is_empty() {
+            self.spill()?;
+        }
+        self.last.push(op);
+        self.bytes += bytes;
+        Ok(())
+    }
+
+    fn spill(&mut self) -> io::Result<()> {
+        let spool = match &mut self.spool {
+            Some(spool) => spool,
+            none => none.insert(BufWriter::new(tempfile::tempfile()?)),
+        };
+        self.bytes = 0;
+        serde_json::to_writer(&mut *spool, &std::mem::take(&mut self.last))?;
+        writeln!(spool)
+    }
+
+    #[expect(clippy::type_complexity, reason = "the two fields of `Operations`")]
+    fn finish(mut self) -> io::Result<(Vec<BatchOp>, Option<Lines<BufReader<File>>>)> {
+        if self.spool.is_some() {
+            self.spill()?;
+        }
+        let rewind = |spool: BufWriter<File>| {
+            let mut file = spool.into_inner()?;
+            file.rewind().map(|()| BufReader::new(file).lines())
+        };
+        Ok((self.last, self.spool.map(rewind).transpose()?))
+    }
+}
+
+/// Reads an operation as the API does, but also takes whole numbers in quotes or with a decimal point, and values that
+/// are not strings.
+fn parse(item: &Item) -> Result<BatchOp, Error> {
+    let invalid =
+        |error| Error::at(item.line, format!("invalid operation: {}", json::reason(&error)));
+    let mut fields = Map::new();
+    for (name, raw) in item.fields()? {
+        let text = raw.get();
+        let whole = value::whole::<i64>(text.trim_matches('"'));
+        let value = match (name.as_str(), whole) {
+            ("by" | "if_expires_at_ms", Ok(number)) => number.into(),
+            ("if_match", Ok(number)) if !text.starts_with('"') => number.into(),
+            ("value", _) if !text.starts_with('"') && text != "null" => json::compact(text).into(),
+            _ => serde_json::from_str(text).map_err(invalid)?,
+        };
+        fields.insert(name, value);
+    }
+    if !fields.contains_key("op") {
+        let reason = "missing field `op`: to store keys and values without one, use `kvctl import`";
+        return Err(Error::at(item.line, reason));
+    }
+    let op = serde_json::from_value(Value::Object(fields)).map_err(invalid)?;
+    checked(op).map_err(|reason| Error::at(item.line, format!("invalid operation: {reason}")))
+}
+
+/// Finds what a node would reject, and converts a `ttl` such as `1h` to seconds.
+fn checked(mut op: BatchOp) -> Result<BatchOp, String> {
+    op.check()?;
+    if !op.key_bytes().is_some_and(|key| (1..=KEY_BYTES_MAX).contains(&key.len())) {
+        return Err(format!(
+            "expected a key of 1 to {KEY_BYTES_MAX} bytes, as text or valid base64"
+        ));
+    }
+    if op.value_b64.as_deref().is_some_and(|text| decode_base64(text).is_none()) {
+        return Err("`value_b64` is not valid base64".to_owned());
+    }
+    if let Some(VersionField::Text(text)) = &op.if_match
+        && text != "*"
+        && parse_etag(text.trim_start_matches("W/")).is_none()
+    {
+        return Err("`if_match` must be a version number, a quoted ETag, or `*`".to_owned());
+    }
+    let ttl = match (op.op, op.ttl.take()) {
+        (_, None) => return Ok(op),
+        (OpKind::Put, Some(TtlField::Text(word))) if word == "keep" => Some(Ttl::Keep),
+        (OpKind::Touch, Some(TtlField::Text(word))) if word == "none" => Some(Ttl::Unlimited),
+        (_, Some(TtlField::Seconds(seconds))) => Ttl::parse(&seconds.to_string()).ok(),
+        (_, Some(TtlField::Text(text))) => {
+            Ttl::parse(&text).ok().or_else(|| Ttl::of(value::duration(&text).ok()?))
+        }
+    };
+    let ttl =
+        ttl.ok_or("`ttl` must be 1ms to ten years, `keep` for a put, or `none` for a touch")?;
+    Ok(BatchOp { ttl: Some(TtlField::Text(ttl.to_string())), ..op })
+}

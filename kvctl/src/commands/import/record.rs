@@ -1,0 +1,198 @@
+//! What the fields of an imported record mean: ringkv's own, etcd's and Consul's.
+
+use std::collections::BTreeMap;
+
+use kvapi::Ttl;
+use kvapi::batch::decode_base64;
+use kvinput::table::name_of;
+use kvinput::text::NOT_UTF8;
+use kvinput::{quoted, value};
+
+use super::sink::Entry;
+
+/// An expiry time in this range is in the future as seconds, and in the early 1970s as milliseconds.
+const SECONDS_LIKE: std::ops::Range<u64> = 1_000_000_000..100_000_000_000;
+
+/// The meaning of a field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    Key,
+    KeyBase64,
+    Value,
+    ValueBase64,
+    ContentType,
+    ExpiresAt,
+    Ttl,
+    /// A field that only etcd has. Its keys and values are in base64.
+    Etcd,
+    Lease,
+    /// A field that only Consul has. Its values are in base64.
+    Consul,
+    Flags,
+    Session,
+    Ignored,
+}
+
+/// A name without case and separators, so that `contentType` is `content_type`.
+pub fn plain(name: &str) -> String {
+    name_of(name).replace('_', "")
+}
+
+impl Role {
+    /// Whether only etcd or Consul has this field.
+    pub fn is_foreign(self) -> bool {
+        matches!(self, Self::Etcd | Self::Lease | Self::Consul | Self::Flags | Self::Session)
+    }
+
+    /// The role of a field; none if it is unknown.
+    pub fn of(name: &str) -> Option<Self> {
+        Some(match plain(name).as_str() {
+            "key" => Self::Key,
+            "keyb64" => Self::KeyBase64,
+            "value" => Self::Value,
+            "valueb64" => Self::ValueBase64,
+            "contenttype" => Self::ContentType,
+            "expiresatms" => Self::ExpiresAt,
+            "ttl" => Self::Ttl,
+            "createrevision" | "modrevision" => Self::Etcd,
+            "lease" => Self::Lease,
+            "createindex" | "modifyindex" | "lockindex" => Self::Consul,
+            "flags" => Self::Flags,
+            "session" => Self::Session,
+            // In listings and in etcd's exports. A cluster assigns its own.
+            "version" => Self::Ignored,
+            _ => return None,
+        })
+    }
+}
+
+/// Why a field without a role is rejected.
+pub fn unknown(name: &str) -> String {
+    let shown = quoted(name.as_bytes());
+    match plain(name).as_str() {
+        "op" | "ops" | "by" | "ifmatch" | "ifnonematch" | "ifexpiresatms" => {
+            format!("the field {shown} belongs to a batch: run this file with `kvctl batch`")
+        }
+        _ => format!(
+            "unknown field {shown}: expected key, value, key_b64, value_b64, content_type, ttl or \
+             expires_at_ms; pass --ignore-fields to skip other fields"
+        ),
+    }
+}
+
+/// The fields of a record. A field without a value is `None`.
+#[derive(Debug, Default)]
+pub struct Record(BTreeMap<Role, Option<Vec<u8>>>);
+
+impl Record {
+    pub fn set(&mut self, role: Role, name: &str, text: Option<Vec<u8>>) -> Result<(), String> {
+        let may_repeat = matches!(role, Role::Etcd | Role::Consul | Role::Ignored);
+        match self.0.insert(role, text) {
+            Some(_) if !may_repeat => Err(format!("duplicate field {}", quoted(name.as_bytes()))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether it has fields of etcd or Consul.
+    pub fn is_foreign(&self) -> bool {
+        self.0.keys().any(|role| role.is_foreign())
+    }
+
+    /// Whether a number or an ID is set to something other than its default.
+    pub fn is_set(&self, role: Role) -> bool {
+        matches!(self.0.get(&role), Some(Some(text)) if !text.is_empty() && text != b"0")
+    }
+
+    /// Whether the key is taken as text, although it looks like the base64 of other text.
+    pub fn looks_encoded(&self) -> bool {
+        let key = self.0.get(&Role::Key).and_then(Option::as_deref);
+        let key = key.filter(|key| key.len() % 4 == 0 && !self.has(Role::Etcd));
+        let decoded = key.and_then(|key| decode_base64(std::str::from_utf8(key).ok()?));
+        decoded.is_some_and(|key| key.len() > 3 && key.iter().all(u8::is_ascii_graphic))
+    }
+
+    pub fn into_entry(mut self) -> Result<Entry, String> {
+        let is_etcd = self.has(Role::Etcd);
+        let is_consul = self.has(Role::Consul) || self.has(Role::Flags);
+        for (role, name, is_known) in
+            [(Role::Lease, "lease", is_etcd), (Role::Session, "session", is_consul)]
+        {
+            if self.has(role) && !is_known {
+                return Err(unknown(name));
+            }
+        }
+        let key = self.bytes([Role::Key, Role::KeyBase64], "key", is_etcd)?;
+        let value = self.bytes([Role::Value, Role::ValueBase64], "value", is_etcd || is_consul)?;
+        // Both leave out empty values.
+        let value = value.or_else(|| (is_etcd || is_consul).then(Vec::new));
+        let ttl = match (self.text(Role::Ttl)?, self.text(Role::ExpiresAt)?) {
+            (Some(_), Some(_)) => {
+                return Err("set either `ttl` or `expires_at_ms`, not both".into());
+            }
+            (Some(ttl), None) => ttl_of(&ttl)?,
+            (None, Some(time)) => Some(expiry_of(&time)?),
+            (None, None) => None,
+        };
+        let entry = Entry {
+            key: key.ok_or("missing `key` or `key_b64`")?,
+            value: value.ok_or("missing `value` or `value_b64`")?,
+            content_type: self.text(Role::ContentType)?,
+            ttl,
+        };
+        entry.check().map(|()| entry)
+    }
+
+    fn has(&self, role: Role) -> bool {
+        self.0.contains_key(&role)
+    }
+
+    fn text(&mut self, role: Role) -> Result<Option<String>, String> {
+        let text = self.0.remove(&role).flatten().map(String::from_utf8).transpose();
+        let text = text.map_err(|_| NOT_UTF8)?.map(|text| text.trim().to_owned());
+        Ok(text.filter(|text| !text.is_empty()))
+    }
+
+    fn bytes(
+        &mut self,
+        roles: [Role; 2],
+        name: &str,
+        is_foreign: bool,
+    ) -> Result<Option<Vec<u8>>, String> {
+        let decode = |text: &[u8]| decode_base64(std::str::from_utf8(text).ok()?.trim());
+        match roles.map(|role| self.0.remove(&role).flatten()) {
+            [Some(text), _] if is_foreign => decode(&text).map(Some).ok_or_else(|| {
+                let found = quoted(&text);
+                format!("the record has the fields of etcd or Consul, but its {name} {found} is not base64")
+            }),
+            // A table has an empty cell beside the base64.
+            [text, Some(encoded)] if text.as_ref().is_none_or(Vec::is_empty) => {
+                decode(&encoded).map(Some).ok_or_else(|| format!("`{name}_b64` is not valid base64"))
+            }
+            [Some(text), _] if std::str::from_utf8(&text).is_err() => Err(NOT_UTF8.to_owned()),
+            [text, _] => Ok(text),
+        }
+    }
+}
+
+fn ttl_of(text: &str) -> Result<Option<Ttl>, String> {
+    let duration = || value::duration(text).ok().and_then(Ttl::of);
+    match text {
+        // Redis reports -1 for a key that does not expire.
+        "none" | "-1" => Ok(None),
+        "keep" => Ok(Some(Ttl::Keep)),
+        _ => Ttl::parse(text).ok().or_else(duration).map(Some).ok_or_else(|| {
+            let found = quoted(text.as_bytes());
+            format!("invalid ttl {found}: expected seconds or a duration, from 1ms to ten years, or none")
+        }),
+    }
+}
+
+fn expiry_of(text: &str) -> Result<Ttl, String> {
+    let invalid = |reason| format!("invalid expires_at_ms {}: {reason}", quoted(text.as_bytes()));
+    match value::whole::<u64>(text).ok().and_then(|it| Ttl::parse(&format!("@{it}")).ok()) {
+        Some(Ttl::Until(at_ms)) if SECONDS_LIKE.contains(&at_ms) => {
+            Err(invalid("it looks like seconds, but Unix milliseconds are expected"))
+        }
+        time => time.ok_or_else(|| invalid("expected a time in Unix milliseconds")),
+    }
+}

@@ -1,0 +1,173 @@
+//! Where a source of `import` puts its keys: chunks for the cluster, and counts of what was skipped.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use kvapi::batch::{BATCH_OPS_MAX, BatchOp, OpKind, TtlField, is_media_type};
+use kvapi::moment::now_ms;
+use kvapi::paths::encode_key64;
+use kvapi::{KEY_BYTES_MAX, Ttl, VALUE_BYTES_MAX_CAP, bulk};
+use serde_json::json;
+use tokio::sync::mpsc;
+
+use crate::commands::export::is_marker;
+use crate::exit::Failure;
+use crate::output::count;
+
+/// Bytes of keys and values that are sent at once.
+const CHUNK_BYTES: usize = 2 << 20;
+
+/// A key to write.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Entry {
+    pub key: Vec<u8>,
+    pub value: Vec<u8>,
+    pub content_type: Option<String>,
+    pub ttl: Option<Ttl>,
+}
+
+impl Entry {
+    /// Checks the limits that no cluster can raise.
+    pub fn check(&self) -> Result<(), String> {
+        match (self.key.len(), self.value.len()) {
+            (0, _) => Err("the key is empty".to_owned()),
+            (key, _) if key > KEY_BYTES_MAX => {
+                Err(format!("the key has {key} bytes, and the limit is {KEY_BYTES_MAX}"))
+            }
+            (_, value) if value > VALUE_BYTES_MAX_CAP => {
+                Err(format!("the value has {value} bytes, and the limit is {VALUE_BYTES_MAX_CAP}"))
+            }
+            _ if !self.content_type.as_deref().is_none_or(is_media_type) => {
+                Err("`content_type` is not a valid media type".to_owned())
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Writes that are sent together.
+#[derive(Debug, Default)]
+pub struct Chunk {
+    pub ops: Vec<BatchOp>,
+    /// The line of each operation; 0 if the source has no lines.
+    pub lines: Vec<u64>,
+    /// How much of the source has been read, and its size or 0.
+    pub progress: (u64, u64),
+}
+
+/// What was not imported as it is.
+#[derive(Debug, Default)]
+pub struct Tally {
+    /// Keys whose expiry time has passed.
+    pub expired: u64,
+    /// Redis keys of other types, by type.
+    pub other_types: BTreeMap<String, u64>,
+    /// Redis keys that exceed a limit.
+    pub unfit: u64,
+    /// etcd keys that had a lease, and Consul keys that had a session.
+    pub leased: u64,
+    /// Consul keys whose flags are lost.
+    pub flagged: u64,
+    /// The line of the record that ended the import.
+    pub invalid_line: Option<u64>,
+    /// Other warnings.
+    pub notes: BTreeSet<String>,
+}
+
+impl Tally {
+    pub fn warnings(&self) -> Vec<String> {
+        let leased = format!(
+            "{} had a lease or session, but will not expire: pass --lease-ttl to set a TTL",
+            count(self.leased, "key")
+        );
+        let flagged =
+            format!("{} had Consul flags, which are not stored", count(self.flagged, "key"));
+        let counted = [(self.leased, leased), (self.flagged, flagged)].into_iter();
+        counted.filter(|it| it.0 > 0).map(|it| it.1).chain(self.notes.clone()).collect()
+    }
+
+    pub fn document(&self, keys: u64, is_dry: bool) -> serde_json::Value {
+        json!({
+            "dry_run": is_dry,
+            "keys": keys,
+            "expired": self.expired,
+            "other_types": self.other_types,
+            "over_limits": self.unfit,
+            "warnings": self.warnings(),
+        })
+    }
+}
+
+/// The end of the summary.
+impl fmt::Display for Tally {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.expired > 0 {
+            write!(formatter, "; skipped {} that had expired", count(self.expired, "key"))?;
+        }
+        self.other_types.iter().try_for_each(|(name, keys)| {
+            write!(formatter, "; skipped {} of type {name}", count(*keys, "key"))
+        })
+    }
+}
+
+/// Collects entries into chunks. It blocks while the cluster is behind.
+pub struct Sink {
+    pub tally: Tally,
+    /// What the next chunk reports as its progress.
+    pub progress: (u64, u64),
+    chunk: Chunk,
+    bytes: usize,
+    sender: mpsc::Sender<Chunk>,
+}
+
+impl Sink {
+    pub fn new(sender: mpsc::Sender<Chunk>) -> Self {
+        Self {
+            tally: Tally::default(),
+            progress: (0, 0),
+            chunk: Chunk::default(),
+            bytes: 0,
+            sender,
+        }
+    }
+
+    /// Adds an entry that has passed its check. Fails if the command has ended.
+    pub fn put(&mut self, entry: Entry, line: u64) -> Result<(), Failure> {
+        let Entry { key, value, content_type, ttl } = entry;
+        if is_marker(&key) {
+            self.tally.notes.insert("skipped the marker of a restore or mirror".to_owned());
+            return Ok(());
+        }
+        if matches!(ttl, Some(Ttl::Until(at_ms)) if at_ms <= now_ms()) {
+            self.tally.expired += 1;
+            return Ok(());
+        }
+        let ttl = ttl.map(|ttl| TtlField::Text(ttl.to_string()));
+        let value_b64 = Some(encode_key64(&value));
+        self.chunk.ops.push(BatchOp {
+            value_b64,
+            content_type,
+            ttl,
+            ..bulk::op(OpKind::Put, &key)
+        });
+        self.chunk.lines.push(line);
+        self.bytes += key.len() + value.len();
+        if self.chunk.ops.len() == BATCH_OPS_MAX || self.bytes >= CHUNK_BYTES {
+            self.flush()?;
+        }
+        Ok(())
+    }
+
+    /// Sends the last chunk, also after an invalid record.
+    pub fn finish(mut self) -> Tally {
+        // The command has its own reason if it has ended.
+        let _ = self.flush();
+        self.tally
+    }
+
+    fn flush(&mut self) -> Result<(), Failure> {
+        self.bytes = 0;
+        let chunk = Chunk { progress: self.progress, ..std::mem::take(&mut self.chunk) };
+        self.sender.blocking_send(chunk).map_err(|_| Failure::interrupted("the import has ended"))
+    }
+}

@@ -1,0 +1,329 @@
+//! Splits JSON text into records, without holding more than one of them in memory. `serde_json` parses each record.
+//!
+//! Records may stand one after another (JSON Lines, or the indented output of `jq`), in an array, or in an array inside
+//! an envelope such as `{"header": ..., "kvs": [...]}`.
+
+use std::fmt;
+use std::io::BufRead;
+
+use serde::de::{Deserializer, Error as _, MapAccess, Visitor};
+use serde_json::value::RawValue;
+
+use crate::text::{LineCounter, NOT_UTF8, Text};
+use crate::{Error, RECORD_BYTES_MAX, quoted};
+
+/// The deepest nesting of arrays and objects in a record.
+pub const DEPTH_MAX: usize = 100;
+const FIELDS_MAX: usize = 100;
+
+/// An object around the records. It is recognised by the name of its first field.
+#[derive(Clone, Copy, Debug)]
+pub struct Envelope {
+    /// The field that holds the records.
+    pub list: &'static str,
+    /// Its other fields.
+    pub others: &'static [&'static str],
+}
+
+/// A record, or another field of the envelope.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Item {
+    /// The line on which it starts.
+    pub line: u64,
+    /// The name of the envelope's field; none for a record.
+    pub field: Option<&'static str>,
+    /// The JSON text, which has not been validated.
+    pub text: String,
+}
+
+impl Item {
+    /// The fields of a record, in their order.
+    ///
+    /// # Errors
+    /// If the record is not a valid JSON object, or has a field twice.
+    pub fn fields(&self) -> Result<Vec<(String, &RawValue)>, Error> {
+        if !self.text.starts_with('{') {
+            let found = quoted(self.text.as_bytes());
+            return Err(Error::at(self.line, format!("expected a JSON object, but found {found}")));
+        }
+        let fields = serde_json::Deserializer::from_str(&self.text).deserialize_map(Fields);
+        fields.map_err(|error| Error::at(self.line, format!("invalid JSON: {}", reason(&error))))
+    }
+}
+
+/// The message of an error without its position, which counts from the start of the record.
+#[must_use]
+pub fn reason(error: &serde_json::Error) -> String {
+    let position = format!(" at line {} column {}", error.line(), error.column());
+    error.to_string().trim_end_matches(&position).to_owned()
+}
+
+/// JSON text without the white space between its tokens. Parsing it would round numbers and reorder fields.
+#[must_use]
+pub fn compact(text: &str) -> String {
+    let (mut is_in_string, mut is_escaped) = (false, false);
+    let is_kept = |character: &char| {
+        is_in_string ^= *character == '"' && !is_escaped;
+        is_escaped = *character == '\\' && !is_escaped;
+        is_in_string || !character.is_ascii_whitespace()
+    };
+    text.chars().filter(is_kept).collect()
+}
+
+struct Fields;
+
+impl<'de> Visitor<'de> for Fields {
+    type Value = Vec<(String, &'de RawValue)>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+        let mut fields = Self::Value::new();
+        while let Some((name, value)) = map.next_entry::<String, _>()? {
+            if fields.iter().any(|(other, _)| *other == name) {
+                return Err(A::Error::custom(format!(
+                    "duplicate field {}",
+                    quoted(name.as_bytes())
+                )));
+            }
+            if fields.len() == FIELDS_MAX {
+                return Err(A::Error::custom(format!("more than {FIELDS_MAX} fields")));
+            }
+            fields.push((name, value));
+        }
+        Ok(fields)
+    }
+}
+
+/// The items of a JSON text.
+pub struct Items {
+    text: Text,
+    lines: LineCounter,
+    envelope: Option<Envelope>,
+    is_in_envelope: bool,
+    is_in_list: bool,
+}
+
+impl Items {
+    /// Reads a text that may have this envelope.
+    #[must_use]
+    pub fn new(text: Text, envelope: Envelope) -> Self {
+        let object = text.head().trim_ascii_start().strip_prefix(b"{").unwrap_or_default();
+        let starts_with =
+            |name: &&str| object.trim_ascii_start().starts_with(format!("\"{name}\"").as_bytes());
+        let envelope =
+            Some(envelope).filter(|it| starts_with(&it.list) || it.others.iter().any(starts_with));
+        Self { text, lines: LineCounter::new(), envelope, is_in_envelope: false, is_in_list: false }
+    }
+
+    /// Skips the lines before this one without parsing them, if the records have nothing around them.
+    ///
+    /// # Errors
+    /// If reading fails.
+    pub fn skip_to(&mut self, first: u64) -> Result<(), Error> {
+        if self.envelope.is_none() && !self.text.head().trim_ascii_start().starts_with(b"[") {
+            self.lines.skip(&mut self.text, |line, _| line < first)?;
+        }
+        Ok(())
+    }
+
+    /// The next item; none at the end.
+    ///
+    /// # Errors
+    /// If reading fails, or the text is truncated or exceeds a limit.
+    pub fn read(&mut self) -> Result<Option<Item>, Error> {
+        loop {
+            let Some(byte) = self.skip_separators(b',')? else {
+                return match self.is_in_list || self.is_in_envelope {
+                    true => Err(self.error("the file is truncated: a closing bracket is missing")),
+                    false => Ok(None),
+                };
+            };
+            match (byte, self.is_in_list, self.is_in_envelope, self.envelope) {
+                (b']', true, _, _) => self.is_in_list = false,
+                (_, true, _, _) => return self.item(None).map(Some),
+                (b'}', _, true, _) => self.is_in_envelope = false,
+                (_, _, true, Some(envelope)) => match self.field(envelope)? {
+                    Some(item) => return Ok(Some(item)),
+                    None => self.is_in_list = true,
+                },
+                (b'{', _, _, Some(_)) => self.is_in_envelope = true,
+                (b'[', ..) => self.is_in_list = true,
+                _ => return self.item(None).map(Some),
+            }
+            self.lines.pass(&[byte]);
+            self.text.reader().consume(1);
+        }
+    }
+
+    /// Reads a field of the envelope; none if it is the list, whose bracket comes next.
+    fn field(&mut self, envelope: Envelope) -> Result<Option<Item>, Error> {
+        let name = self.item(None)?.text;
+        let name = name.trim_matches('"');
+        match (self.skip_separators(b':')?, envelope.others.iter().find(|it| **it == name)) {
+            (Some(b'['), _) if name == envelope.list => Ok(None),
+            (_, Some(other)) => self.item(Some(other)).map(Some),
+            (_, None) => Err(self.error(&format!(
+                "unexpected field {}: expected an array named \"{}\"",
+                quoted(name.as_bytes()),
+                envelope.list
+            ))),
+        }
+    }
+
+    /// Also skips the record separators of `jq --seq`, and the byte-order marks inside concatenated files.
+    fn skip_separators(&mut self, separator: u8) -> Result<Option<u8>, Error> {
+        let skips = |_, byte: u8| {
+            byte.is_ascii_whitespace()
+                || byte == separator
+                || "\x1e\u{feff}".as_bytes().contains(&byte)
+        };
+        Ok(self.lines.skip(&mut self.text, skips)?)
+    }
+
+    fn item(&mut self, field: Option<&'static str>) -> Result<Item, Error> {
+        let line = self.lines.line;
+        let mut scan =
+            Scan { is_alone: !self.is_in_list && !self.is_in_envelope, ..Scan::default() };
+        let mut bytes = Vec::new();
+        while !scan.is_done {
+            let buffer = self.text.reader().fill_buf()?;
+            if buffer.is_empty() && (scan.depth > 0 || scan.is_in_string) {
+                return Err(Error::at(line, UNCLOSED));
+            }
+            let length = scan.advance(buffer).map_err(|reason| Error::at(line, reason))?;
+            if bytes.len() + length > RECORD_BYTES_MAX {
+                return Err(Error::too_long(line));
+            }
+            bytes.extend_from_slice(&buffer[..length]);
+            self.lines.pass(&buffer[..length]);
+            self.text.reader().consume(length);
+        }
+        let text = String::from_utf8(bytes).map_err(|_| Error::at(line, NOT_UTF8))?;
+        Ok(Item { line, field, text })
+    }
+
+    fn error(&self, reason: &str) -> Error {
+        Error::at(self.lines.line, reason)
+    }
+}
+
+const UNCLOSED: &str = "invalid JSON: a closing quote or bracket is missing";
+
+/// Finds the end of one JSON value.
+#[derive(Default)]
+struct Scan {
+    /// Whether the value has nothing around it, so that `{` at the start of a line starts the next record.
+    is_alone: bool,
+    depth: usize,
+    is_in_string: bool,
+    is_escaped: bool,
+    last: Option<u8>,
+    is_done: bool,
+}
+
+impl Scan {
+    /// Returns how many of the bytes belong to the value. No bytes mean the end of the text.
+    fn advance(&mut self, bytes: &[u8]) -> Result<usize, String> {
+        self.is_done = bytes.is_empty();
+        for (index, &byte) in bytes.iter().enumerate() {
+            let last = self.last.replace(byte);
+            let is_escaped = std::mem::take(&mut self.is_escaped);
+            match byte {
+                b'\n' | b'\r' if self.is_in_string => return Err(UNCLOSED.to_owned()),
+                _ if is_escaped => continue,
+                b'\\' if self.is_in_string => self.is_escaped = true,
+                b'"' => self.is_in_string = !self.is_in_string,
+                _ if self.is_in_string => continue,
+                b',' | b']' | b'}' | b'\n' | b'\r' if self.depth == 0 && last.is_some() => {
+                    self.is_done = true;
+                    return Ok(index);
+                }
+                b'{' if self.is_alone && matches!(last, Some(b'\n' | b'\r')) => {
+                    return Err(UNCLOSED.to_owned());
+                }
+                b'{' | b'[' if self.depth == DEPTH_MAX => {
+                    return Err(format!("the record is nested more than {DEPTH_MAX} levels deep"));
+                }
+                b'{' | b'[' => self.depth += 1,
+                b'}' | b']' => self.depth = self.depth.saturating_sub(1),
+                _ => continue,
+            }
+            if self.depth == 0 && !self.is_in_string {
+                self.is_done = true;
+                return Ok(index + 1);
+            }
+        }
+        Ok(bytes.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Cursor, Read};
+
+    use super::*;
+
+    const ENVELOPE: Envelope = Envelope { list: "kvs", others: &["header", "count"] };
+
+    /// Each item as `line:field=text`, then the error if there is one.
+    fn items(source: impl Read + Send + 'static) -> Vec<String> {
+        let mut items = Items::new(Text::new(source).expect("text"), ENVELOPE);
+        let mut found = Vec::new();
+        loop {
+            match items.read() {
+                Ok(Some(Item { line, field, text })) => {
+                    let field = field.map(|name| format!("{name}=")).unwrap_or_default();
+                    found.push(format!(
+                        "{line}:{field}{}",
+                        text.split_whitespace().collect::<String>()
+                    ));
+                }
+                Ok(None) => return found,
+                Err(error) => return [found, vec![error.to_string()]].concat(),
+            }
+        }
+    }
+
+    #[test]
+    fn records_are_found_in_every_layout() {
+        let (a, b) = (r#"{"a":"]}\"\\"}"#, r#"{"b":[{},1]}"#);
+        for (text, lines) in [
+            (format!("{a}\n{b}"), (1, 2)),
+            (format!("\r\n{a}\r\n\r\n\u{feff}{b}\r\n"), (2, 4)),
+            (format!("{a}\r{b}\r"), (1, 2)),
+            (format!("[{a},{b}]"), (1, 1)),
+            (format!("[\n{a},\n{b},\n]\n"), (2, 3)),
+            (format!("{}\n{b}", a.replace("{\"", "{\n  \"")), (1, 3)),
+            (format!("{{ \"kvs\" : [{a}]}}\n{{\"kvs\":[{b}]}}"), (1, 2)),
+        ] {
+            let want = [format!("{}:{a}", lines.0), format!("{}:{b}", lines.1)];
+            assert_eq!(items(Cursor::new(text.clone())), want, "{text}");
+        }
+        let etcd = br#"{"header":{"revision":3},"kvs":[{}],"count":1}"#;
+        assert_eq!(items(&etcd[..]), [r#"1:header={"revision":3}"#, "1:{}", "1:count=1"]);
+    }
+
+    #[test]
+    fn an_error_names_the_line_on_which_its_record_starts() {
+        for (text, reason) in [
+            ("{}\n{\"a\":\n{}\n".to_owned(), "line 2: invalid JSON: a closing"),
+            ("{}\n{\"a\":\"b}\n{}\n".to_owned(), "line 2: invalid JSON: a closing"),
+            ("[{},\n{}".to_owned(), "line 2: the file is truncated"),
+            ("{\"kvs\":[]".to_owned(), "line 1: the file is truncated"),
+            ("{\"count\":1,\"keys\":[]}".to_owned(), "line 1: unexpected field \"keys\""),
+            (format!("{{\"a\":{}", "[".repeat(100_000)), "line 1: the record is nested more"),
+        ] {
+            let last = items(Cursor::new(text)).pop().unwrap_or_default();
+            assert!(last.starts_with(reason), "{last}");
+        }
+    }
+
+    #[test]
+    fn an_endless_record_is_rejected() {
+        let endless = b"{\"a\":\"".chain(std::io::repeat(b'x'));
+        assert_eq!(items(endless), ["line 1: the record exceeds the limit of 100 MiB"]);
+    }
+}

@@ -1,0 +1,309 @@
+//! Reads CSV as spreadsheets save it.
+//!
+//! The header decides the separator and the order of the columns. Titles above the header, empty rows, empty trailing
+//! fields and repeated headers are skipped. Fields keep their spaces, unless the header has spaces around its names.
+
+use std::io::BufRead;
+
+use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
+
+use crate::text::{LineCounter, Text};
+use crate::{Error, RECORD_BYTES_MAX};
+
+const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
+/// The header is searched for in so many lines.
+const HEADER_LINES_MAX: usize = 20;
+const COLUMNS_MAX: usize = 16_384;
+
+/// A row with one field for each column.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Row {
+    /// The line on which it starts.
+    pub line: u64,
+    /// The fields, without quotes.
+    pub fields: Vec<Vec<u8>>,
+}
+
+/// How a table is written.
+#[derive(Clone, Debug)]
+pub struct Layout {
+    /// The names of the columns, as [`name_of`] spells them.
+    pub columns: Vec<String>,
+    /// The byte between fields.
+    pub separator: u8,
+    is_padded: bool,
+    /// The header as it is spelled.
+    header: Vec<Vec<u8>>,
+    /// The line of the header; 0 if there is none.
+    pub header_line: u64,
+}
+
+impl Layout {
+    /// Finds the header: the first line whose names `is_header` accepts.
+    pub fn find(text: &Text, is_header: impl Fn(&[String]) -> bool) -> Option<Self> {
+        let head = String::from_utf8_lossy(text.head()).replace("\r\n", "\n");
+        let mut lines = (1..).zip(head.split(['\n', '\r'])).take(HEADER_LINES_MAX);
+        lines.find_map(|(header_line, line)| {
+            SEPARATORS.into_iter().find_map(|separator| {
+                let cells: Vec<&str> = line.split(char::from(separator)).collect();
+                let is_padded = cells.iter().any(|cell| cell.trim() != *cell);
+                let header = split(line.as_bytes(), separator);
+                let columns = names(&header);
+                is_header(&columns).then_some(Self {
+                    columns,
+                    separator,
+                    is_padded,
+                    header,
+                    header_line,
+                })
+            })
+        })
+    }
+
+    /// The layout of a table that has these columns and no header.
+    #[must_use]
+    pub fn without_header(text: &Text, columns: &[&str]) -> Self {
+        let mut lines = text.head().split(|byte| b"\n\r".contains(byte));
+        let first = lines.find(|line| !line.trim_ascii().is_empty()).unwrap_or_default();
+        let fits = |separator: &u8| split(first, *separator).len() == columns.len();
+        let separator = SEPARATORS.into_iter().find(fits).unwrap_or(b',');
+        let columns = columns.iter().map(|name| (*name).to_owned()).collect();
+        Self { columns, separator, is_padded: false, header: Vec::new(), header_line: 0 }
+    }
+}
+
+/// The spelling of a name for comparison: lower case, with `_` between words.
+#[must_use]
+pub fn name_of(text: &str) -> String {
+    let is_noise = |it: char| it.is_whitespace() || "\"#\u{feff}".contains(it);
+    text.trim_matches(is_noise).to_lowercase().replace([' ', '-'], "_")
+}
+
+/// Whether a cell is the label of a spreadsheet's row of sums.
+#[must_use]
+pub fn is_total(field: &[u8]) -> bool {
+    matches!(field.trim_ascii(), b"Total" | b"TOTAL" | b"Totals" | b"Grand Total" | b"Grand total")
+}
+
+fn names(fields: &[Vec<u8>]) -> Vec<String> {
+    let mut names: Vec<_> = fields.iter().map(|it| name_of(&String::from_utf8_lossy(it))).collect();
+    while names.pop_if(|name| name.is_empty()).is_some() {}
+    names
+}
+
+fn split(line: &[u8], separator: u8) -> Vec<Vec<u8>> {
+    let (mut bytes, mut ends) = (vec![0; line.len() + 1], vec![0; line.len() + 2]);
+    let mut parser = ReaderBuilder::new().delimiter(separator).build();
+    let (_, _, _, count) = parser.read_record(&[line, b"\n"].concat(), &mut bytes, &mut ends);
+    fields(&bytes, &ends[..count])
+}
+
+fn fields(bytes: &[u8], ends: &[usize]) -> Vec<Vec<u8>> {
+    let starts = std::iter::once(&0).chain(ends);
+    starts.zip(ends).map(|(start, end)| bytes[*start..*end].to_vec()).collect()
+}
+
+/// The rows of a table.
+pub struct Rows {
+    text: Text,
+    layout: Layout,
+    parser: Reader,
+    lines: LineCounter,
+    bytes: Vec<u8>,
+    ends: Vec<usize>,
+}
+
+impl Rows {
+    /// Reads a text with this layout.
+    #[must_use]
+    pub fn new(text: Text, layout: Layout) -> Self {
+        let parser = ReaderBuilder::new().delimiter(layout.separator).build();
+        let (bytes, ends) = (vec![0; 4096], vec![0; COLUMNS_MAX]);
+        Self { text, layout, parser, lines: LineCounter::new(), bytes, ends }
+    }
+
+    /// The next row with data; none at the end.
+    ///
+    /// # Errors
+    /// If reading fails, or a row does not fit the header or exceeds a limit.
+    pub fn read(&mut self) -> Result<Option<Row>, Error> {
+        while let Some(Row { line, mut fields }) = self.read_any()? {
+            let Layout { columns, header_line, is_padded, .. } = &self.layout;
+            let is_blank = |field: &[u8]| field.trim_ascii().is_empty();
+            let filled = fields.iter().filter(|field| !is_blank(field)).count();
+            if line < *header_line && filled > 1 && !fields[0].starts_with(b"#") {
+                let reason = format!("expected no data above the header on line {header_line}");
+                return Err(Error::at(line, reason));
+            }
+            if filled == 0 || line <= *header_line || self.is_header(&fields) {
+                continue;
+            }
+            while fields.len() > columns.len() && fields.pop_if(|it| is_blank(it)).is_some() {}
+            if fields.len() != columns.len() {
+                let advice = match fields.len() > columns.len() {
+                    true => ": put a field in double quotes if it contains the separator",
+                    false => "",
+                };
+                let (columns, found) = (columns.join(","), fields.len());
+                let reason = format!("expected the fields {columns}, but found {found}{advice}");
+                return Err(Error::at(line, reason));
+            }
+            if *is_padded {
+                fields = fields.iter().map(|field| unpadded(field)).collect();
+            }
+            return Ok(Some(Row { line, fields }));
+        }
+        Ok(None)
+    }
+
+    /// Concatenated files repeat their header.
+    fn is_header(&self, fields: &[Vec<u8>]) -> bool {
+        let is_same = |(field, name): (&Vec<u8>, &Vec<u8>)| {
+            field.strip_prefix("\u{feff}".as_bytes()).unwrap_or(field) == name
+        };
+        let header = &self.layout.header;
+        fields.len() == header.len() && fields.iter().zip(header).all(is_same)
+    }
+
+    fn read_any(&mut self) -> Result<Option<Row>, Error> {
+        if self.lines.skip(&mut self.text, |_, byte| b"\n\r".contains(&byte))?.is_none() {
+            return Ok(None);
+        }
+        let (line, mut length, mut count) = (self.lines.line, 0, 0);
+        let mut quotes = Quotes::FieldStart;
+        loop {
+            let buffer = self.text.reader().fill_buf()?;
+            // The parser would close an open quote at the end, and hide that the rest of the file is in one field.
+            let (input, is_end) =
+                if buffer.is_empty() { (&b"\n"[..], true) } else { (buffer, false) };
+            let (result, read, written, ended) =
+                self.parser.read_record(input, &mut self.bytes[length..], &mut self.ends[count..]);
+            (length, count) = (length + written, count + ended);
+            if !is_end {
+                if !input[..read].iter().all(|byte| quotes.allow(*byte, self.layout.separator)) {
+                    let reason = "text follows a closing double quote: put the whole field in double quotes, \
+                                  and write \"\" for each quote inside it";
+                    return Err(Error::at(line, reason));
+                }
+                self.lines.pass(&input[..read]);
+                self.text.reader().consume(read);
+            }
+            match result {
+                ReadRecordResult::InputEmpty if is_end => {
+                    return Err(Error::at(line, "a closing double quote is missing"));
+                }
+                ReadRecordResult::InputEmpty => {}
+                ReadRecordResult::OutputFull if length >= RECORD_BYTES_MAX => {
+                    return Err(Error::too_long(line));
+                }
+                ReadRecordResult::OutputFull => {
+                    self.bytes.resize((2 * self.bytes.len()).min(RECORD_BYTES_MAX), 0);
+                }
+                ReadRecordResult::OutputEndsFull => {
+                    return Err(Error::at(line, format!("more than {COLUMNS_MAX} fields")));
+                }
+                ReadRecordResult::Record | ReadRecordResult::End => {
+                    return Ok(Some(Row {
+                        line,
+                        fields: fields(&self.bytes, &self.ends[..count]),
+                    }));
+                }
+            }
+        }
+    }
+}
+
+/// Where a row is among its quotes. The parser would join text that follows a closing quote to the field.
+#[derive(Clone, Copy)]
+enum Quotes {
+    FieldStart,
+    Unquoted,
+    Open,
+    Closed,
+}
+
+impl Quotes {
+    fn allow(&mut self, byte: u8, separator: u8) -> bool {
+        *self = match (*self, byte) {
+            (Self::Open, b'"') => Self::Closed,
+            (Self::Open, _) | (Self::FieldStart | Self::Closed, b'"') => Self::Open,
+            _ if byte == separator => Self::FieldStart,
+            (Self::Closed, b' ' | b'\r' | b'\n') => Self::Closed,
+            (Self::Closed, _) => return false,
+            (Self::FieldStart | Self::Unquoted, _) => Self::Unquoted,
+        };
+        true
+    }
+}
+
+/// The parser takes quotes that follow a space as text.
+fn unpadded(field: &[u8]) -> Vec<u8> {
+    match field.trim_ascii() {
+        trimmed @ [b'"', .., b'"'] if field[0] != b'"' => split(trimmed, b',').concat(),
+        trimmed => trimmed.to_vec(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+
+    /// Each row as `line:key=value`.
+    fn read(source: impl Read + Send + 'static) -> Result<Vec<String>, String> {
+        let text = Text::new(source).expect("text");
+        let has = |names: &[String], name| names.iter().position(|it| it == name);
+        let layout =
+            Layout::find(&text, |names| has(names, "key").and(has(names, "value")).is_some());
+        let layout = layout.ok_or("no header")?;
+        let [key, value] = ["key", "value"].map(|name| has(&layout.columns, name).expect("found"));
+        let (mut rows, mut found) = (Rows::new(text, layout), Vec::new());
+        while let Some(Row { line, fields }) = rows.read().map_err(|error| error.to_string())? {
+            let [key, value] = [key, value].map(|index| String::from_utf8_lossy(&fields[index]));
+            found.push(format!("{line}:{key}={value}"));
+        }
+        Ok(found)
+    }
+
+    #[test]
+    fn every_dialect_gives_the_same_rows() {
+        for (text, first, second) in [
+            ("key,value\na,1\nb,x y", 2, 3),
+            ("\u{feff}KEY;Value;\r\na;1;\r\n;;\r\n   \r\nb;x y;\r\n", 2, 5),
+            ("key\tvalue\ra\t1\rb\tx y\r", 2, 3),
+            ("sep=;\nMy keys;\n\nvalue;note;key\n1;;a\nx y;n;b\n", 5, 6),
+            ("key, value\na , 1\nb, \"x y\"\n", 2, 3),
+            ("\"key\",\"value\"\n\"a\",\"1\"\n\u{feff}key,value\nb,x y\n", 2, 4),
+        ] {
+            let want = vec![format!("{first}:a=1"), format!("{second}:b=x y")];
+            assert_eq!(read(text.as_bytes()), Ok(want), "{text}");
+        }
+    }
+
+    #[test]
+    fn fields_keep_their_spaces_quotes_and_line_breaks() {
+        let text = "key,value\r\na, 1 \r\nb,\"x,\r\n\"\"y\"\"\"\r\nc,5\" disk\r\nKey,Value";
+        let want = ["2:a= 1 ", "3:b=x,\r\n\"y\"", "5:c=5\" disk", "6:Key=Value"];
+        assert_eq!(read(text.as_bytes()), Ok(want.map(str::to_owned).to_vec()));
+    }
+
+    #[test]
+    fn rows_that_do_not_fit_are_rejected() {
+        for (text, reason) in [
+            ("key,value\na,1,5\n", "line 2: expected the fields key,value, but found 3: put a"),
+            ("key,value\r\na,1\r\nb\r\n", "line 3: expected the fields key,value, but found 1"),
+            ("key,value\na,\"1\nb,2\n", "line 2: a closing double quote is missing"),
+            ("key,value\na,\"{\"x\":1}\"\n", "line 2: text follows a closing double quote"),
+            ("a,1\nkey,value\n", "line 1: expected no data above the header"),
+        ] {
+            let error = read(text.as_bytes()).expect_err(text);
+            assert!(error.starts_with(reason), "{error}");
+        }
+        let endless = b"key,value\na,".chain(std::io::repeat(b'x'));
+        assert_eq!(
+            read(endless),
+            Err("line 2: the record exceeds the limit of 100 MiB".to_owned())
+        );
+    }
+}
