@@ -1,8 +1,7 @@
 //! Header names, and strict parsing of the headers that affect a request.
 //!
-//! An entity tag is `"V"`, where V is a decimal version without leading zeros. Write conditions
-//! reject weak tags, lists and anything else, because guessing at a condition would make it
-//! unreliable.
+//! An entity tag is `"V"`, where V is a decimal version without leading zeros. A condition that is
+//! not understood is rejected, because guessing at it would make it unreliable.
 
 use std::time::Duration;
 
@@ -176,9 +175,15 @@ impl KnownVersions {
         if headers.contains_key(header::IF_MATCH) {
             return Err(ConditionError::NotApplicable { header: header::IF_MATCH });
         }
-        let malformed = || ConditionError::Malformed { header: header::IF_NONE_MATCH };
+        Self::listed_in(headers, &header::IF_NONE_MATCH)
+    }
+
+    /// Parses the list of tags in `If-Match` or `If-None-Match`. A weak tag counts as its version:
+    /// a proxy that compresses a response marks its tag as weak, but the version is still exact.
+    pub fn listed_in(headers: &HeaderMap, name: &HeaderName) -> Result<Self, ConditionError> {
+        let malformed = || ConditionError::Malformed { header: name.clone() };
         let mut known = Self::default();
-        for value in headers.get_all(header::IF_NONE_MATCH) {
+        for value in headers.get_all(name) {
             for tag in value.to_str().map_err(|_| malformed())?.split(',') {
                 let tag = tag.trim_matches([' ', '\t']);
                 let strong = tag.strip_prefix("W/").unwrap_or(tag);
@@ -186,12 +191,20 @@ impl KnownVersions {
                     strong.len() > 1 && strong.starts_with('"') && strong.ends_with('"');
                 match tag {
                     "*" => known.any = true,
+                    // A list may have empty elements, but an empty header is a mistake.
+                    "" if value.as_bytes().contains(&b'"') => {}
                     _ if is_quoted => known.versions.extend(parse_etag(strong)),
                     _ => return Err(malformed()),
                 }
             }
         }
         Ok(known)
+    }
+
+    /// The listed versions; none if `*` stands for all.
+    #[must_use]
+    pub fn versions(&self) -> Option<&[u64]> {
+        (!self.any).then_some(&self.versions)
     }
 
     /// Whether a read of a key with this `version` returns 304.

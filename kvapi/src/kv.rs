@@ -67,6 +67,9 @@ pub enum Health {
 pub struct LocateAnswer {
     /// `xxh3-64` of the key's tag, or of the whole key if it has none.
     pub key_hash: u64,
+    /// `key_hash` in decimal digits, for languages that round numbers above 2^53.
+    #[serde(default)]
+    pub key_hash_text: String,
     /// The key's partition.
     #[schema(value_type = u32)]
     pub partition: PartitionId,

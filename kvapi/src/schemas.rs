@@ -22,5 +22,10 @@ pub struct TimeToLive(pub String);
 
 /// A version in double quotes, as in an `ETag`, or `*` for any.
 #[derive(Debug, ToSchema)]
-#[schema(pattern = r#"^(\*|"(0|[1-9][0-9]{0,19})")$"#)]
+#[schema(pattern = r#"^(\*|(W/)?"(0|[1-9][0-9]{0,19})")$"#)]
 pub struct VersionTag(pub String);
+
+/// Versions in double quotes, separated by commas, or `*` for any.
+#[derive(Debug, ToSchema)]
+#[schema(pattern = r#"^(\*|(W/)?"[ -+\--~]*")( *, *(\*|(W/)?"[ -+\--~]*"))*$"#)]
+pub struct VersionTags(pub String);

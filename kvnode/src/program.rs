@@ -133,7 +133,7 @@ pub fn run_with(arguments: Vec<OsString>, hooks: TestHooks) -> ! {
 
 fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
     let environment = |name: &str| std::env::var_os(name);
-    let read_file = |path: &Path| std::fs::read_to_string(path);
+    let read_file = |path: &Path| kvinput::text::read_small(std::fs::File::open(path)?);
     // First, because the default of `open_files_max` follows the raised limit.
     let raised = raise_descriptor_limit();
     if let Some(done) = offline::run(arguments.get(1..).unwrap_or_default()) {
@@ -155,6 +155,7 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
                 let current = machine.descriptors;
                 tracing::warn!(%error, current, "cannot raise the limit of open files");
             }
+            config.tilde_warnings().for_each(|warning| tracing::warn!("{warning}"));
             divide_descriptors(&mut config, machine.descriptors);
             let mut builder = tokio::runtime::Builder::new_multi_thread();
             builder.enable_all().thread_name("kvnode-io");
@@ -216,7 +217,9 @@ async fn serve_until_stopped(
     let limits = config.http_limits();
     let frontend = Frontend::new(service.clone(), limits, Arc::clone(&metrics), stopping.clone());
     let frontend = Arc::new(frontend.with_credentials(credentials));
-    let security = HttpSecurity { host_names: config.all_host_names(), audit };
+    let allowed_origins =
+        config.allow_origin.iter().map(|origin| origin.as_str().to_owned()).collect();
+    let security = HttpSecurity { host_names: config.all_host_names(), allowed_origins, audit };
     let app = Arc::new(App::new(Arc::clone(&frontend), service).with_security(security));
     let redis_server = redis_listener.map(|listener| {
         let server = RedisServer::new(frontend, node.clone(), config.redis_options());

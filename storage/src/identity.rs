@@ -27,7 +27,8 @@ use super::options;
 pub(super) const LOCK_FILE: &str = "LOCK";
 /// RocksDB's own directory.
 pub(super) const STORE: &str = "db";
-pub(super) const FORMAT_FILE: &str = "FORMAT";
+/// Every data directory has this file.
+pub const FORMAT_FILE: &str = "FORMAT";
 const FORMAT_FILE_UNFINISHED: &str = "FORMAT.tmp";
 /// What a new volume with ext4 comes with.
 const LOST_AND_FOUND: &str = "lost+found";

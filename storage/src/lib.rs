@@ -53,7 +53,7 @@ pub use error::chain;
 pub use error::{Damage, OpenError, StorageError, ValueError};
 pub use fatal::{EXIT_STORE_FAILED, exit, flush_before_exit, last_words, store_failed};
 pub use guard::{DiskGuard, DiskSpace};
-pub use identity::{AcceptError, Identity, lock_directory};
+pub use identity::{AcceptError, FORMAT_FILE, Identity, lock_directory};
 pub use notes::Note;
 pub use options::StorageSettings;
 pub use page::{Page, PageRecord, PageRequest};

@@ -98,7 +98,7 @@ fn a_read_is_not_modified_when_the_version_is_known() {
     // As a cache sends them that has several, a gateway that compresses, and one with tags of its own.
     assert!(is_known(&["\"4\", W/\"5\"", "\"abc\""], 5));
     assert!(!is_known(&["\"abc\""], 5));
-    assert!(known(&["5"]).is_err() && known(&["\"5\", "]).is_err());
+    assert!(known(&["5"]).is_err() && known(&["\"5\", "]).is_ok() && known(&[""]).is_err());
 }
 
 #[test]

@@ -14,9 +14,9 @@ use super::error::ConfigError;
 use super::machine::Machine;
 use super::sizing;
 use super::sizing::MEMORY_BYTES_MIN;
-use super::value::{ByteSize, HostPort, Setting, Shape};
+use super::value::{ByteSize, HostPort, Origin, Setting, Shape};
 use crate::frontend::limits::ClientLimits;
-use crate::observability::logging::LogFormat;
+use crate::observability::logging::{self, LogFormat};
 use crate::redis::{Pipeline, RedisOptions};
 
 /// Most seeds: a few suffice to find any cluster.
@@ -174,6 +174,8 @@ settings! {
     /// Comma-separated host names to accept in HTTP requests, in addition to IP addresses, localhost and the advertised
     /// client addresses.
     host_names: Vec<String> = Vec::new();
+    /// Comma-separated origins, such as `https://app.example`, whose pages may call the HTTP API from a browser (CORS).
+    allow_origin: Vec<Origin> = Vec::new();
     /// Audit log file. Requests to the admin API are appended as JSON lines.
     audit_file: Option<PathBuf> = None;
 
@@ -255,7 +257,9 @@ settings! {
 
 impl Config {
     /// Checks what must hold between the settings.
-    pub(super) fn check(self) -> Result<Self, ConfigError> {
+    pub(super) fn check(mut self) -> Result<Self, ConfigError> {
+        self.log_level = logging::standard_level(&self.log_level)
+            .map_err(|error| ConfigError::Rule { rule: format!("invalid log_level: {error}") })?;
         self.check_security()?;
         self.check_addresses()?;
         self.check_limits()?;
@@ -407,6 +411,18 @@ impl Config {
             compaction_bytes_per_second: self.compaction_bytes_per_second.get() as u64,
             ..StorageSettings::default()
         }
+    }
+
+    /// A warning for each path that `~` was not expanded in.
+    pub fn tilde_warnings(&self) -> impl Iterator<Item = String> {
+        let paths = [Some(&self.data_dir), self.credentials.as_ref(), self.audit_file.as_ref()];
+        paths.into_iter().flatten().filter(|path| path.starts_with("~")).map(|path| {
+            format!(
+                "using {} in a directory named `~`, not in the home directory, because the node \
+                 already has files there: stop the node, move them and set an absolute path",
+                path.display()
+            )
+        })
     }
 
     /// A warning if the settings allow more memory than the process may use.

@@ -25,7 +25,7 @@ pub enum ConfigError {
         expected: String,
     },
     /// The file has a key that is no setting.
-    #[error("{}: unknown key `{key}`", file.display())]
+    #[error("{}: unknown key `{key}`: keys are the flags of `kvnode --help`, with `_` for `-`", file.display())]
     UnknownKey {
         /// The file.
         file: PathBuf,

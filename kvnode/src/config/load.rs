@@ -64,16 +64,38 @@ pub fn load(
     let table = match file {
         None => None,
         Some(file) => {
-            let table = read_table(&file, read_file)?;
+            let table = read_table(&file, &read_file)?;
             Some((file, table))
         }
     };
     let sources = Sources { matches: &matches, environment, table: &table };
-    let config = Config::gather(&sources, machine)?.check()?;
+    let mut config = Config::gather(&sources, machine)?.check()?;
+    expand_home(&mut config, (sources.environment)("HOME").map(PathBuf::from), &read_file)?;
     if matches.get_flag("print-config") {
         return Ok(Invocation::Print(config.to_toml()));
     }
     Ok(Invocation::Run(Box::new(config)))
+}
+
+/// Replaces `~` at the start of paths, unless the node already has its files in a directory of that name.
+fn expand_home(
+    config: &mut Config,
+    home: Option<PathBuf>,
+    read_file: impl Fn(&Path) -> std::io::Result<String>,
+) -> Result<(), ConfigError> {
+    let data_dir = Some((&mut config.data_dir, Some(storage::FORMAT_FILE)));
+    let credentials = config.credentials.as_mut().map(|path| (path, Some("ca.crt")));
+    let audit_file = config.audit_file.as_mut().map(|path| (path, None));
+    for (path, sign) in [data_dir, credentials, audit_file].into_iter().flatten() {
+        let Ok(rest) = path.strip_prefix("~") else { continue };
+        let sign = sign.map_or_else(|| path.clone(), |name| path.join(name));
+        if read_file(&sign).is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound) {
+            let rule = format!("cannot expand {}: HOME is not set", path.display());
+            *path =
+                home.as_ref().ok_or(ConfigError::Rule { rule })?.join(rest).components().collect();
+        }
+    }
+    Ok(())
 }
 
 fn command(machine: &Machine) -> Command {
@@ -163,13 +185,25 @@ fn read_table(
     let table: toml::Table = text.parse().map_err(|error: toml::de::Error| {
         let line = error.span().map(|span| text[..span.start].matches('\n').count() + 1);
         let place = line.map(|line| format!("line {line}: ")).unwrap_or_default();
-        let reason = format!("{place}{}", error.message().replace('\n', " "));
+        let advice = line.and_then(|line| quoting_advice(text.lines().nth(line - 1)?));
+        let reason =
+            format!("{place}{}", advice.unwrap_or_else(|| error.message().replace('\n', " ")));
         ConfigError::Syntax { file: file.to_owned(), reason }
     })?;
     match table.keys().find(|name| KEYS.iter().flat_map(Key::names).all(|known| known != *name)) {
         Some(key) => Err(ConfigError::UnknownKey { file: file.to_owned(), key: key.clone() }),
         None => Ok(table),
     }
+}
+
+/// What to do about a line that would be valid with quotes around its value.
+fn quoting_advice(line: &str) -> Option<String> {
+    let (name, value) = line.split('#').next()?.split_once('=')?;
+    let value = value.trim().trim_matches(['“', '”', '‘', '’']);
+    let quoted = format!("{} = {value:?}", name.trim());
+    let is_text = !value.is_empty() && !value.starts_with(['"', '\'', '[', '{']);
+    let helps = line.parse::<toml::Table>().is_err() && quoted.parse::<toml::Table>().is_ok();
+    (is_text && helps).then(|| format!("put the value in quotes, as in {quoted}"))
 }
 
 struct Sources<'a, E> {
@@ -203,7 +237,7 @@ impl<E: Fn(&str) -> Option<OsString>> Source for Sources<'_, E> {
         let Some((place, value)) = in_file else { return Ok(None) };
         T::from_toml(value).map(Some).ok_or_else(|| ConfigError::Value {
             place,
-            found: value.to_string(),
+            found: value.as_str().map_or_else(|| value.to_string(), str::to_owned),
             expected: key.expected.to_owned(),
         })
     }

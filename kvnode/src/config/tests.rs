@@ -147,13 +147,19 @@ fn what_is_wrong_is_named_in_one_line() {
         (&["--name=a b"], &[], None, 2, "--name"),
         (&["--insecure=perhaps"], &[], None, 2, "--insecure"),
         (&[], &[("KVNODE_WEIGHT", "x")], None, 2, "KVNODE_WEIGHT: invalid value \"x\""),
-        (&[], &[("KVNODE_REQUEST_TIMEOUT", "5")], None, 2, "a duration such as"),
+        (&[], &[("KVNODE_REQUEST_TIMEOUT", "5x")], None, 2, "a duration such as"),
         (&[], &[], Some("wieght = 3"), 2, "node.toml: unknown key `wieght`"),
         (&[], &[], Some("[node]\nname = 'x'"), 2, "unknown key `node`"),
         (&[], &[], Some("weight = 'x'"), 2, "node.toml: weight"),
         (&[], &[], Some("weight = -1"), 2, "node.toml: weight"),
         (&[], &[], Some("name = 'a'\nzone = "), 2, "node.toml: line 2"),
         (&[], &[], Some("name = 'a'\nname = 'b'"), 2, "node.toml: line 2"),
+        (&[], &[], Some("name = n1"), 2, "line 1: put the value in quotes, as in name = \"n1\""),
+        (&[], &[], Some("idle_timeout = 5s"), 2, "put the value in quotes"),
+        (&[], &[], Some("seeds = 10.0.0.1:7401"), 2, "put the value in quotes"),
+        (&["--log-level=loud", "--print-config"], &[], None, 2, "invalid level \"loud\""),
+        (&["--allow-origin=*"], &[], None, 2, "an origin such as"),
+        (&["--allow-origin=https://a.example/app"], &[], None, 2, "an origin such as"),
         (&["--config=none.toml"], &[], None, 3, "cannot read none.toml"),
         (&["--client-addr=0.0.0.0:7400"], &[], None, 4, "--insecure"),
         (&["--peer-addr=10.0.0.1:7401"], &[], None, 4, "peer_addr 10.0.0.1:7401"),
@@ -207,23 +213,48 @@ fn help_and_version_are_printed_and_no_error() {
 }
 
 #[test]
-fn sizes_have_binary_units() {
-    use super::value::Setting as _;
-    let table = [
-        ("0", Some(0)),
-        ("4096", Some(4096)),
-        ("64KiB", Some(64 << 10)),
-        ("1 MiB", Some(1 << 20)),
-        ("2GiB", Some(2 << 30)),
-        ("1MB", None),
-        ("-1", None),
-        ("KiB", None),
-        ("1.5MiB", None),
-        ("99999999999999999GiB", None),
-    ];
-    for (text, want) in table {
-        assert_eq!(ByteSize::from_text(text).map(ByteSize::get), want, "{text}");
-    }
+fn values_may_be_written_as_kvctl_takes_them() {
+    let file = "block_cache_bytes = '10GB'\nmemtable_bytes = '512Mi'\nwal_bytes_max = 1e8\n\
+                idle_timeout = '1h30m'\nrequest_timeout = '1.5s'\ndrain_timeout = 7\n\
+                connections_max = '1e3'\ninsecure = 'true'\nseeds = 'a:1, b:2'\nlog_level = 'warning'";
+    let plain = "block_cache_bytes = 10000000000\nmemtable_bytes = 536870912\nwal_bytes_max = 100000000\n\
+                 idle_timeout = '5400s'\nrequest_timeout = '1500ms'\ndrain_timeout = '7s'\n\
+                 connections_max = 1000\ninsecure = true\nseeds = ['a:1', 'b:2']\nlog_level = 'warn'";
+    assert_eq!(config(&[], &[], Some(file)), config(&[], &[], Some(plain)));
+}
+
+#[test]
+fn origins_are_spelled_as_browsers_send_them() {
+    let config =
+        config(&["--allow-origin=https://App.example:443/, http://localhost:3000"], &[], None);
+    let origins: Vec<_> = config.allow_origin.iter().map(|origin| origin.as_str()).collect();
+    assert_eq!(origins, ["https://app.example", "http://localhost:3000"]);
+}
+
+#[test]
+fn a_tilde_is_the_home_directory() {
+    let file = Some("data_dir = '~/data'\naudit_file = '~other/audit'");
+    let config = config(&["--credentials=~"], &[("HOME", "/home/ada")], file);
+    assert_eq!(config.data_dir, Path::new("/home/ada/data"));
+    assert_eq!(config.credentials.as_deref(), Some(Path::new("/home/ada")));
+    assert_eq!(config.audit_file.as_deref(), Some(Path::new("~other/audit")));
+    let error = load_from(&[], &[], file).expect_err("there is no home directory");
+    assert!(error.to_string().contains("HOME is not set"), "{error}");
+}
+
+#[test]
+fn data_in_a_directory_named_tilde_stays_in_use() {
+    let arguments = ["kvnode", "--data-dir=~/data"].map(OsString::from);
+    let read = |path: &Path| match path == Path::new("~/data/FORMAT") {
+        true => Ok(String::new()),
+        false => Err(io::ErrorKind::NotFound.into()),
+    };
+    let environment = |name: &str| (name == "HOME").then(|| "/home/ada".into());
+    let Ok(Invocation::Run(config)) = load(arguments, environment, read, &MACHINE) else {
+        panic!("it is a valid configuration");
+    };
+    assert_eq!(config.data_dir, Path::new("~/data"));
+    assert_eq!(config.tilde_warnings().count(), 1);
 }
 
 #[test]

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kvinput::value;
 use kvredis::multi::CrossTag;
 use placement::{NodeName, Weight, Zone};
 
 use crate::observability::logging::LogFormat;
 use crate::redis::Pipeline;
-use crate::runtime::clock::parse_duration;
 
 /// How often, and with what, a flag is given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,16 +33,22 @@ pub trait Setting: Sized {
     /// Reads it from a flag or the environment.
     fn from_text(text: &str) -> Option<Self>;
 
-    /// Reads it from the file: text, unless the type has a form of its own in TOML.
+    /// Reads it from the file, where quotes around a number or a Boolean make no difference.
     fn from_toml(value: &toml::Value) -> Option<Self> {
-        Self::from_text(value.as_str()?)
+        match value {
+            toml::Value::String(text) => Self::from_text(text),
+            toml::Value::Integer(_) | toml::Value::Float(_) | toml::Value::Boolean(_) => {
+                Self::from_text(&value.to_string())
+            }
+            toml::Value::Datetime(_) | toml::Value::Array(_) | toml::Value::Table(_) => None,
+        }
     }
 
     /// Writes it for the file; none for an absent value.
     fn to_toml(&self) -> Option<toml::Value>;
 }
 
-/// A number of bytes, such as `4096`, `64KiB`, `1MiB` or `2GiB`.
+/// A number of bytes, such as `4096`, `64KiB` or `10GB`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ByteSize(usize);
 
@@ -82,21 +88,14 @@ impl Setting for ByteSize {
     const EXPECTED: &'static str = "a size such as `64KiB` or `1MiB`";
 
     fn from_text(text: &str) -> Option<Self> {
-        let unit = UNITS.iter().find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, shift)));
-        let (digits, shift) = unit.unwrap_or((text, &0));
-        let number = usize::from_text(digits.trim_end())?;
-        number.checked_mul(1 << shift).map(Self)
-    }
-
-    fn from_toml(value: &toml::Value) -> Option<Self> {
-        match value {
-            toml::Value::Integer(number) => usize::try_from(*number).ok().map(Self),
-            other => Self::from_text(other.as_str()?),
-        }
+        // Exact numbers of bytes may exceed what units reach.
+        value::whole(text).ok().map(Self).or_else(|| value::size(text).ok().map(Self::of_u64))
     }
 
     fn to_toml(&self) -> Option<toml::Value> {
-        let has_unit = self.0 != 0 && self.0.is_multiple_of(1 << 10);
+        // `10GB` would be printed as an odd number of KiB.
+        let is_decimal = self.0.is_multiple_of(1_000_000) && !self.0.is_multiple_of(1 << 20);
+        let has_unit = self.0 != 0 && self.0.is_multiple_of(1 << 10) && !is_decimal;
         if has_unit {
             return Some(toml::Value::String(self.to_string()));
         }
@@ -132,6 +131,7 @@ impl Setting for HostPort {
     const EXPECTED: &'static str = "an address such as `node1.example:7400`";
 
     fn from_text(text: &str) -> Option<Self> {
+        let text = text.trim();
         let (host, port) = text.rsplit_once(':')?;
         let port: u16 = port.parse().ok()?;
         let is_bracketed = host.starts_with('[') && host.ends_with(']');
@@ -147,6 +147,37 @@ impl Setting for HostPort {
     }
 }
 
+/// A web origin, spelled as browsers send it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Origin(String);
+
+impl Origin {
+    /// The origin as text.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl Setting for Origin {
+    const EXPECTED: &'static str =
+        "an origin such as `https://app.example`, without a path or wildcard";
+
+    fn from_text(text: &str) -> Option<Self> {
+        let text = text.trim().trim_end_matches('/').to_ascii_lowercase();
+        let (scheme, host) = text.split_once("://").filter(|(scheme, _)| !scheme.is_empty())?;
+        let default_port =
+            [("http", ":80"), ("https", ":443")].into_iter().find(|it| it.0 == scheme);
+        let host = default_port.and_then(|(_, port)| host.strip_suffix(port)).unwrap_or(host);
+        let is_host = |text: &str| HostPort::from_text(text).is_some();
+        (is_host(host) || is_host(&format!("{host}:1"))).then(|| Self(format!("{scheme}://{host}")))
+    }
+
+    fn to_toml(&self) -> Option<toml::Value> {
+        Some(toml::Value::String(self.0.clone()))
+    }
+}
+
 /// Settings that take one of two words.
 macro_rules! choices {
     ($($kind:ty: $one:literal => $first:ident, $other:literal => $second:ident;)+) => {$(
@@ -154,7 +185,7 @@ macro_rules! choices {
             const EXPECTED: &'static str = concat!("`", $one, "` or `", $other, "`");
 
             fn from_text(text: &str) -> Option<Self> {
-                match text {
+                match text.trim().to_ascii_lowercase().as_str() {
                     $one => Some(Self::$first),
                     $other => Some(Self::$second),
                     _ => None,
@@ -183,11 +214,7 @@ impl Setting for bool {
     const EXPECTED: &'static str = "`true` or `false`";
 
     fn from_text(text: &str) -> Option<Self> {
-        text.parse().ok()
-    }
-
-    fn from_toml(value: &toml::Value) -> Option<Self> {
-        value.as_bool()
+        value::boolean(text).ok()
     }
 
     fn to_toml(&self) -> Option<toml::Value> {
@@ -199,12 +226,7 @@ impl Setting for usize {
     const EXPECTED: &'static str = "a non-negative integer";
 
     fn from_text(text: &str) -> Option<Self> {
-        let is_decimal = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        if is_decimal { text.parse().ok() } else { None }
-    }
-
-    fn from_toml(value: &toml::Value) -> Option<Self> {
-        value.as_integer()?.try_into().ok()
+        value::whole(text).ok()
     }
 
     fn to_toml(&self) -> Option<toml::Value> {
@@ -216,11 +238,7 @@ impl Setting for u16 {
     const EXPECTED: &'static str = "an integer from 0 to 65535";
 
     fn from_text(text: &str) -> Option<Self> {
-        usize::from_text(text)?.try_into().ok()
-    }
-
-    fn from_toml(value: &toml::Value) -> Option<Self> {
-        value.as_integer()?.try_into().ok()
+        value::whole(text).ok()
     }
 
     fn to_toml(&self) -> Option<toml::Value> {
@@ -232,11 +250,7 @@ impl Setting for Weight {
     const EXPECTED: &'static str = "a positive integer";
 
     fn from_text(text: &str) -> Option<Self> {
-        Self::new(usize::from_text(text)?.try_into().ok()?).ok()
-    }
-
-    fn from_toml(value: &toml::Value) -> Option<Self> {
-        Self::new(value.as_integer()?.try_into().ok()?).ok()
+        Self::new(value::whole(text).ok()?).ok()
     }
 
     fn to_toml(&self) -> Option<toml::Value> {
@@ -248,7 +262,8 @@ impl Setting for Duration {
     const EXPECTED: &'static str = "a duration such as `500ms`, `5s` or `10m`";
 
     fn from_text(text: &str) -> Option<Self> {
-        parse_duration(text)
+        let millis = value::duration(text).ok()?.as_millis();
+        Some(Self::from_millis(millis.try_into().ok()?))
     }
 
     fn to_toml(&self) -> Option<toml::Value> {
@@ -282,7 +297,7 @@ parsed_labels! {
     Zone, "a name of 1 to 64 characters from A-Z, a-z, 0-9, `.`, `_`, `-`",
         |text| Self::parse(text).ok(), ToString::to_string;
     SocketAddr, "an IP address and a port, such as `127.0.0.1:7400`",
-        |text: &str| text.parse().ok(), ToString::to_string;
+        |text: &str| text.trim().parse().ok(), ToString::to_string;
     PathBuf, "a path",
         |text: &str| (!text.is_empty()).then(|| Self::from(text)),
         |path: &Self| path.display().to_string();
@@ -312,12 +327,14 @@ impl<T: Setting> Setting for Vec<T> {
     const EXPECTED: &'static str = T::EXPECTED;
 
     fn from_text(text: &str) -> Option<Self> {
-        let parts = text.split(',').map(str::trim).filter(|part| !part.is_empty());
-        parts.map(T::from_text).collect()
+        value::list(text).map(T::from_text).collect()
     }
 
     fn from_toml(value: &toml::Value) -> Option<Self> {
-        value.as_array()?.iter().map(T::from_toml).collect()
+        match value.as_array() {
+            Some(items) => items.iter().map(T::from_toml).collect(),
+            None => Self::from_text(value.as_str()?),
+        }
     }
 
     fn to_toml(&self) -> Option<toml::Value> {

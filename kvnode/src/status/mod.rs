@@ -73,6 +73,7 @@ pub fn located(view: &View, located: &Located) -> LocateAnswer {
     let placement = &located.placement;
     LocateAnswer {
         key_hash: placement.key_hash,
+        key_hash_text: placement.key_hash.to_string(),
         partition: placement.partition,
         epoch: placement.epoch,
         owners: owners(view, placement.owners.iter().map(|owner| owner.node)),

@@ -6,6 +6,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use kvinput::text::{read_pem, read_small};
 use placement::NodeName;
 use thiserror::Error;
 
@@ -107,9 +108,9 @@ impl Contents {
 fn read(file: PathBuf, is_secret: bool) -> Result<Vec<u8>, CredentialsError> {
     let opened = || {
         let found = fs::metadata(&file)?;
-        let mut bytes = Vec::new();
-        File::open(&file)?.take(BYTES_MAX).read_to_end(&mut bytes)?;
-        Ok((found.mode(), bytes))
+        let source = File::open(&file)?.take(BYTES_MAX);
+        let text = if file.ends_with(FIRST_TOKEN) { read_small(source) } else { read_pem(source) };
+        Ok((found.mode(), text?.into_bytes()))
     };
     match opened() {
         // A group may read it: so do Kubernetes' secrets reach a process that is not root.

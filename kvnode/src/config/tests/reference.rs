@@ -17,8 +17,7 @@ A flag takes precedence over an environment variable, and a variable over the co
 `--config` or `KVNODE_CONFIG`. `kvnode --print-config` prints the effective values, including derived defaults. See
 [Configuration](configuration.md) and [Sizing](sizing.md#defaults) for guidance.
 
-Sizes are bytes, or take the unit `KiB`, `MiB` or `GiB`. Durations require a unit, as in `500ms`, `5s` or `10m`. In the
-file, write lists as TOML arrays.
+[Values](configuration.md#values) lists the forms of sizes, durations and lists.
 
 | Setting | Flag | Variable | Default | Meaning |
 |---|---|---|---|---|

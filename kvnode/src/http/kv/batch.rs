@@ -128,27 +128,13 @@ pub async fn batch(
 
 /// Reads an operation.
 fn parse(app: &App, op: BatchOp, once: Option<Once>) -> Result<Write, String> {
+    op.check()?;
     let BatchOp { op: kind, key, key_b64, value, value_b64, content_type, ttl, by, .. } = op;
-    let has_value = matches!(kind, OpKind::Put | OpKind::Append);
-    let foreign = [
-        ("value", !has_value && (value.is_some() || value_b64.is_some())),
-        ("content_type", !has_value && content_type.is_some()),
-        ("by", kind != OpKind::Incr && by.is_some()),
-        ("ttl", !matches!(kind, OpKind::Put | OpKind::Incr | OpKind::Touch) && ttl.is_some()),
-        (
-            "if_none_match",
-            matches!(kind, OpKind::Delete | OpKind::Get) && op.if_none_match.is_some(),
-        ),
-        ("if_match", kind == OpKind::Get && op.if_match.is_some()),
-    ];
-    if let Some((name, _)) = foreign.iter().find(|(_, is_there)| *is_there) {
-        return Err(format!("`{name}` does not apply to this `op`"));
-    }
-    let key = bytes_of(key, key_b64, "key")?.ok_or("`key` or `key_b64` is missing")?;
+    let key = bytes_of(key, key_b64, "key")?.unwrap_or_default();
     if !(1..=Limits::KEY_BYTES_MAX).contains(&key.len()) {
         return Err(format!("a key must be 1 to {} bytes long", Limits::KEY_BYTES_MAX));
     }
-    let condition = condition_of(op.if_match, op.if_none_match.as_deref())?;
+    let condition = condition_of(op.if_match, op.if_none_match.is_some())?;
     let condition = match (condition, op.if_expires_at_ms) {
         (condition, None) => condition,
         (Condition::Version(version), Some(at_ms)) => Condition::Unchanged(RecordHead {
@@ -161,58 +147,37 @@ fn parse(app: &App, op: BatchOp, once: Option<Once>) -> Result<Write, String> {
     };
     let is_default = |text: &String| text.is_empty() || text == CONTENT_TYPE_DEFAULT;
     let content_type = content_type.filter(|text| !is_default(text));
-    let is_sendable = |text: &String| {
-        let header = HeaderValue::from_str(text);
-        text.trim() == text && header.is_ok_and(|header| header.to_str().is_ok())
-    };
-    if !content_type.as_ref().is_none_or(is_sendable) {
-        return Err("`content_type` is not a valid media type".to_owned());
-    }
     let ttl = ttl.map(|ttl| match ttl {
         TtlField::Seconds(seconds) => seconds.to_string(),
         TtlField::Text(text) => text,
     });
     let lifetime = |word| ttl.as_deref().map_or(Ok(Lifetime::Unlimited), |text| ttl_of(text, word));
-    let value = || bytes_of(value, value_b64, "value");
-    let missing = "`value` or `value_b64` is missing";
+    let value = bytes_of(value, value_b64, "value")?.unwrap_or_default();
     let action = match kind {
         OpKind::Get => Action::Read,
-        OpKind::Check if condition == Condition::Always => {
-            return Err("`check` requires `if_match` or `if_none_match`".to_owned());
-        }
         OpKind::Check => Action::Check,
         OpKind::Delete => Action::Delete,
-        OpKind::Put => Action::Put {
-            value: value()?.ok_or(missing)?,
-            content_type,
-            lifetime: lifetime(TtlWord::Keep)?,
-        },
+        OpKind::Put => Action::Put { value, content_type, lifetime: lifetime(TtlWord::Keep)? },
         OpKind::Append => Action::Append {
-            value: value()?.ok_or(missing)?,
+            value,
             content_type,
             value_bytes_max: u32::try_from(app.limits().value_bytes_max).unwrap_or(u32::MAX),
         },
         OpKind::Incr => Action::Increment { by: by.unwrap_or(1), lifetime: lifetime(TtlWord::No)? },
-        OpKind::Touch if ttl.is_none() => return Err("`touch` requires `ttl`".to_owned()),
         OpKind::Touch => Action::Touch { lifetime: lifetime(TtlWord::None)? },
     };
     Ok(Write { key, action, condition, once })
 }
 
-fn condition_of(
-    if_match: Option<VersionField>,
-    if_none_match: Option<&str>,
-) -> Result<Condition, String> {
-    let version = match (if_match, if_none_match) {
-        (None, None) => return Ok(Condition::Always),
-        (None, Some("*")) => return Ok(Condition::Absent),
-        (None, Some(_)) => return Err("`if_none_match` must be `*` or omitted".to_owned()),
-        (Some(_), Some(_)) => {
-            return Err("`if_match` and `if_none_match` are mutually exclusive".to_owned());
+fn condition_of(if_match: Option<VersionField>, must_be_absent: bool) -> Result<Condition, String> {
+    let version = match if_match {
+        None if must_be_absent => return Ok(Condition::Absent),
+        None => return Ok(Condition::Always),
+        Some(VersionField::Number(version)) => Some(version),
+        Some(VersionField::Text(text)) if text == "*" => return Ok(Condition::Present),
+        Some(VersionField::Text(text)) => {
+            kvapi::headers::parse_etag(text.strip_prefix("W/").unwrap_or(&text))
         }
-        (Some(VersionField::Number(version)), None) => Some(version),
-        (Some(VersionField::Text(text)), None) if text == "*" => return Ok(Condition::Present),
-        (Some(VersionField::Text(text)), None) => kvapi::headers::parse_etag(&text),
     };
     let version = version.ok_or("`if_match` must be a version number, a quoted ETag, or `*`")?;
     Ok(Condition::Version(Version(version)))

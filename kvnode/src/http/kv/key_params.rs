@@ -4,9 +4,8 @@ use http::header::{CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, Hea
 use http::request::Parts;
 use kvapi::headers::{CONTENT_TYPE_DEFAULT, KV_RING_EPOCH, KV_ROUTE};
 use kvapi::schemas::TimeToLive;
-use kvapi::{Consistency, Precondition, ProblemCode, RouteMode};
-use kvcore::Version;
-use kvcore::partition::{Condition, Limits};
+use kvapi::{Consistency, ProblemCode, RouteMode};
+use kvcore::partition::Limits;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
@@ -93,20 +92,11 @@ pub struct ChangeParams {
 #[expect(dead_code, reason = "the headers are read one by one")]
 pub struct WriteHeaders {
     /// Makes the write idempotent: a retry with the same key is not applied again and returns the original response.
-    #[param(rename = "Idempotency-Key", pattern = "^[!-~]+$", min_length = 1, max_length = 64)]
+    #[param(rename = "Idempotency-Key", pattern = r#"^([!-~]{1,64}|"[!-~]{1,64}")$"#)]
     idempotency_key: Option<String>,
     /// How long the idempotency key is retained, in seconds (default: 600).
     #[param(rename = "KV-Idempotency-Window", minimum = 1, maximum = 86400)]
     window: Option<u64>,
-}
-
-pub fn condition_of(precondition: Precondition) -> Condition {
-    match precondition {
-        Precondition::None => Condition::Always,
-        Precondition::Absent => Condition::Absent,
-        Precondition::Exists => Condition::Present,
-        Precondition::Version(version) => Condition::Version(Version(version)),
-    }
 }
 
 pub fn options(app: &App, head: &Parts) -> Result<RequestOptions, Refusal> {

@@ -16,17 +16,17 @@ use kvapi::headers::{
     CONTENT_TYPE_DEFAULT, KV_CONSISTENCY, KV_EXPIRES_AT, KV_IDEMPOTENT_REPLAY, KV_PARTITION,
     KV_RING_EPOCH, KV_SERVED_BY, KV_STALENESS_MS,
 };
-use kvapi::schemas::VersionTag;
-use kvapi::{
-    Consistency, KeyPath, KnownVersions, Outcome, Precondition, Problem, ProblemCode, Retry,
-};
+use kvapi::schemas::VersionTags;
+use kvapi::{Consistency, KeyPath, Outcome, Precondition, Problem, ProblemCode, Retry};
+use kvcore::Version;
 use kvcore::partition::{
     Action, Command, Lifetime, Record, Settled, Write, WriteOutcome, WriteResult,
 };
 
+use super::conditions::{ReadConditions, WriteConditions};
 use super::key_params::{
     Binary, ChangeOp, ChangeParams, KeyHeaders, ReadParams, TimeoutHeader, WriteHeaders,
-    WriteParams, condition_of, content_type_of, options, refuse_encoded_values,
+    WriteParams, content_type_of, options, refuse_encoded_values,
 };
 use super::writes::{TtlWord, not_taken, once_of, problem_of, require_writes, ttl_of};
 use crate::frontend::auth::{Caller, Need};
@@ -34,7 +34,7 @@ use crate::frontend::rejection::{Refusal, of_body, of_request, refuse};
 use crate::http::server::app::App;
 use crate::http::server::body::{RequestBody, WholeBody, read};
 use crate::http::server::extract::{NoParams, parameters};
-use crate::http::server::problem::{method_not_allowed, of_condition, of_key};
+use crate::http::server::problem::{method_not_allowed, of_key};
 use crate::http::server::responses::counted;
 use crate::http::server::values::{decimal, etag};
 use crate::router::Served;
@@ -92,6 +92,7 @@ pub async fn answer(
     params(
         ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
         ReadParams,
+        ("If-Match" = inline(Option<VersionTags>), Header, description = "Return 412 unless the key has one of these versions (`\"V\"`)"),
         ("If-None-Match" = Option<String>, Header, description = "Return 304 if the key has this version (`\"V\"`)",
             pattern = r#"^(\*|(W/)?"[ -+\--~]*")( *, *(\*|(W/)?"[ -+\--~]*"))*$"#),
         KeyHeaders,
@@ -107,16 +108,16 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal> {
         None => Consistency::default(),
         Some(_) => parameters::<ReadParams>(&head.uri)?.consistency.unwrap_or_default(),
     };
-    let known = KnownVersions::of(&head.headers).map_err(of_condition)?;
+    let ReadConditions { required, known } = ReadConditions::of(&head.headers)?;
     let options = options(app, head)?;
     let served = app.service().read(key, consistency, options).await;
     let served = served.map_err(|error| failed(app, error))?;
     let (record, origin) = taken(served);
     let mut answer = match record {
-        None => {
-            let problem = Problem::new(ProblemCode::NotFound, "key not found");
-            Refusal::from(problem.with_partition(origin.partition).with_epoch(origin.epoch))
-                .into_response()
+        None => placed(Problem::new(ProblemCode::NotFound, "key not found"), &origin),
+        Some(record) if required.is_some_and(|it| !it.contains(record.version.get())) => {
+            let failed = problem_of(&WriteResult::ConditionFailed(Some(record.version)));
+            placed(failed.expect("a failed condition is a problem"), &origin)
         }
         Some(record) if known.contains(record.version.get()) => {
             let mut answer = empty(StatusCode::NOT_MODIFIED);
@@ -141,7 +142,7 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal> {
     params(
         ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
         WriteParams,
-        ("If-Match" = inline(Option<VersionTag>), Header, description = "Apply only if the key has this version (`\"V\"`), or exists (`*`)"),
+        ("If-Match" = inline(Option<VersionTags>), Header, description = "Apply only if the key has one of these versions (`\"V\"`), or exists (`*`)"),
         ("If-None-Match" = Option<String>, Header, description = "`*`: apply only if the key does not exist", pattern = r"^\*$"),
         WriteHeaders,
         KeyHeaders,
@@ -166,12 +167,12 @@ async fn put(
         require_writes(app, "the parameter `ttl`")?;
     }
     refuse_encoded_values(&head.headers)?;
-    let condition = Precondition::for_put(&head.headers).map_err(of_condition)?;
+    let conditions = WriteConditions::of(&head.headers, Precondition::for_put)?;
     let content_type = content_type_of(&head.headers)?;
     // What is wrong with the headers is said before the body is read.
     options(app, head)?;
     let whole = value_of(app, head, body).await?;
-    let (value, condition) = (whole.bytes, condition_of(condition));
+    let (value, condition) = (whole.bytes, conditions.first);
     let command = match (lifetime, once) {
         (Lifetime::Unlimited, None) => Command::Put { key, value, content_type, condition },
         (lifetime, once) => {
@@ -181,7 +182,7 @@ async fn put(
     };
     // The time for the request runs from here, where its body is complete.
     *complete_at = Some(Instant::now());
-    let answer = write(app, head, command).await;
+    let answer = write(app, head, command, &conditions).await;
     // The bytes count against the limit for as long as the node works on them.
     drop(whole.share);
     answer
@@ -193,7 +194,7 @@ async fn put(
     path = "/v1/kv/{key}",
     params(
         ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
-        ("If-Match" = inline(Option<VersionTag>), Header, description = "Apply only if the key has this version (`\"V\"`), or exists (`*`)"),
+        ("If-Match" = inline(Option<VersionTags>), Header, description = "Apply only if the key has one of these versions (`\"V\"`), or exists (`*`)"),
         WriteHeaders,
         KeyHeaders,
         TimeoutHeader,
@@ -203,13 +204,13 @@ async fn put(
 async fn delete(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal> {
     parameters::<NoParams>(&head.uri)?;
     let once = once_of(app, &head.headers)?;
-    let condition = Precondition::for_delete(&head.headers).map_err(of_condition)?;
-    let condition = condition_of(condition);
+    let conditions = WriteConditions::of(&head.headers, Precondition::for_delete)?;
+    let condition = conditions.first;
     let command = match once {
         None => Command::Delete { key, condition },
         Some(_) => Command::Write(Write { key, action: Action::Delete, condition, once }),
     };
-    write(app, head, command).await
+    write(app, head, command, &conditions).await
 }
 
 /// Increment a counter, append to a value, or change a key's TTL.
@@ -222,7 +223,7 @@ async fn delete(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal
     params(
         ("key" = String, Path, description = "The key", min_length = 1, max_length = 4096),
         ChangeParams,
-        ("If-Match" = inline(Option<VersionTag>), Header, description = "Apply only if the key has this version (`\"V\"`), or exists (`*`)"),
+        ("If-Match" = inline(Option<VersionTags>), Header, description = "Apply only if the key has one of these versions (`\"V\"`), or exists (`*`)"),
         ("If-None-Match" = Option<String>, Header, description = "`*`: apply only if the key does not exist", pattern = r"^\*$"),
         WriteHeaders,
         KeyHeaders,
@@ -273,7 +274,7 @@ async fn change(
     };
     require_writes(app, "changing a value in place")?;
     let once = once_of(app, &head.headers)?;
-    let condition = Precondition::for_put(&head.headers).map_err(of_condition)?;
+    let conditions = WriteConditions::of(&head.headers, Precondition::for_put)?;
     options(app, head)?;
     let whole = value_of(app, head, body).await?;
     let action = match action {
@@ -286,9 +287,9 @@ async fn change(
         }
         other => other,
     };
-    let command = Command::Write(Write { key, action, condition: condition_of(condition), once });
+    let command = Command::Write(Write { key, action, condition: conditions.first, once });
     *complete_at = Some(Instant::now());
-    let answer = write(app, head, command).await;
+    let answer = write(app, head, command, &conditions).await;
     drop(whole.share);
     answer
 }
@@ -306,12 +307,25 @@ fn lifetime(ttl: Option<&str>, word: TtlWord) -> Result<Lifetime, Refusal> {
 }
 
 /// Has a command executed, and says what came of it.
-async fn write(app: &App, head: &Parts, command: Command) -> Result<Response, Refusal> {
+async fn write(
+    app: &App,
+    head: &Parts,
+    mut command: Command,
+    conditions: &WriteConditions,
+) -> Result<Response, Refusal> {
     app.require_level(command.since(), "this write")?;
     let is_once = matches!(&command, Command::Write(write) if write.once.is_some());
     let options = options(app, head)?;
     super::claims::require(app, &head.headers, options.deadline).await?;
-    let served = app.service().write(command, options).await;
+    let served = loop {
+        let spare = conditions.is_list().then(|| command.clone());
+        let served = app.service().write(command, options).await;
+        let current = served.as_ref().ok().and_then(|it| version_found(&it.value));
+        match spare.zip(current).and_then(|(spare, current)| conditions.retry(spare, current)) {
+            Some(retry) => command = retry,
+            None => break served,
+        }
+    };
     let (outcome, origin) = taken(served.map_err(|error| match (error, is_once) {
         (RequestError::OutcomeUnknown, true) => {
             let problem = failed(app, RequestError::OutcomeUnknown).into_problem();
@@ -319,17 +333,13 @@ async fn write(app: &App, head: &Parts, command: Command) -> Result<Response, Re
         }
         (error, _) => failed(app, error),
     })?);
-    let placed = |problem: Problem| {
-        Refusal::from(problem.with_partition(origin.partition).with_epoch(origin.epoch))
-            .into_response()
-    };
     let (result, is_repeat) = match outcome {
         WriteOutcome::Put(version) => (WriteResult::Put(version), false),
         WriteOutcome::Deleted(version) => (WriteResult::Deleted(version), false),
         WriteOutcome::ConditionFailed(current) => (WriteResult::ConditionFailed(current), false),
         WriteOutcome::Settled { settled: Settled::One(result), is_repeat } => (result, is_repeat),
         WriteOutcome::NotTaken(refusal) => {
-            let mut answer = placed(not_taken(refusal));
+            let mut answer = placed(not_taken(refusal), &origin);
             name_origin(app, &mut answer, &origin);
             return Ok(answer);
         }
@@ -348,7 +358,7 @@ async fn write(app: &App, head: &Parts, command: Command) -> Result<Response, Re
         | WriteOutcome::ReadOnlySet(_) => return Err(nonsense(&outcome)),
     };
     let mut answer = match (problem_of(&result), result) {
-        (Some(problem), _) => placed(problem),
+        (Some(problem), _) => placed(problem, &origin),
         (None, WriteResult::Put(version) | WriteResult::Touched(version)) => {
             let mut answer = empty(StatusCode::NO_CONTENT);
             answer.headers_mut().insert(ETAG, etag(version.get()));
@@ -368,6 +378,22 @@ async fn write(app: &App, head: &Parts, command: Command) -> Result<Response, Re
     }
     name_origin(app, &mut answer, &origin);
     Ok(answer)
+}
+
+/// The version that a key had when a write's condition failed.
+fn version_found(outcome: &WriteOutcome) -> Option<Version> {
+    match outcome {
+        WriteOutcome::ConditionFailed(current)
+        | WriteOutcome::Settled {
+            settled: Settled::One(WriteResult::ConditionFailed(current)),
+            ..
+        } => *current,
+        _ => None,
+    }
+}
+
+fn placed(problem: Problem, origin: &Served<()>) -> Response {
+    Refusal::from(problem.with_partition(origin.partition).with_epoch(origin.epoch)).into_response()
 }
 
 /// The answer to a read that found a value.

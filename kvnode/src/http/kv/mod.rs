@@ -2,6 +2,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod claims;
+mod conditions;
 pub(crate) mod key_params;
 pub(crate) mod keys;
 mod read_turns;

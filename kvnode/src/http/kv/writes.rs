@@ -43,6 +43,9 @@ pub fn once_of(app: &App, headers: &HeaderMap) -> Result<Option<Once>, Refusal> 
             })?
         }
     };
+    // Earlier releases remember shorter keys with their quotes, and a retry has to find them.
+    let unquoted = name.strip_prefix('"').and_then(|name| name.strip_suffix('"'));
+    let name = unquoted.filter(|_| name.len() > Once::NAME_BYTES_MAX).unwrap_or(name);
     let (name, window_ms) = (name.to_owned(), window * 1000);
     let once = Once { name, place: 0, taken_ms: app.service().clock_ms(), window_ms };
     if !once.is_legal() {

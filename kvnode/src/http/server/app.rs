@@ -37,6 +37,8 @@ pub struct App {
 pub struct HttpSecurity {
     /// Names by which clients reach the node, beside those that the directory has.
     pub host_names: Vec<String>,
+    /// Origins whose pages may call the API.
+    pub allowed_origins: Vec<String>,
     /// Where calls of operators are put on record.
     pub audit: Option<AuditLog>,
 }

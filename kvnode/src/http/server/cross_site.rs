@@ -10,6 +10,7 @@ use http::request::Parts;
 use kvapi::ProblemCode;
 
 use super::app::App;
+use super::cors;
 use crate::frontend::rejection::{Refusal, refuse};
 
 /// Refuses a request that reached the node by a name that is not its own, or that comes from a page of another site.
@@ -23,7 +24,12 @@ pub fn check(app: &App, head: &Parts) -> Result<(), Refusal> {
             format!("unknown host name {:?}: allow it with `kvnode --host-names`", host_of(host));
         return Err(refuse(ProblemCode::ForeignSite, detail));
     }
-    let foreign = || Err(refuse(ProblemCode::ForeignSite, "cross-site requests are not allowed"));
+    let foreign = || {
+        Err(refuse(
+            ProblemCode::ForeignSite,
+            "cross-site requests are not allowed: see `kvnode --allow-origin`",
+        ))
+    };
     let Some(origin) = head.headers.get(ORIGIN) else {
         // Pictures and scripts have none. A link that somebody follows is no request of the page.
         let says = |name: &str, word: &str| text(head.headers.get(name)) == Some(word);
@@ -32,7 +38,9 @@ pub fn check(app: &App, head: &Parts) -> Result<(), Refusal> {
         return if is_foreign { foreign() } else { Ok(()) };
     };
     let site = text(Some(origin)).and_then(|origin| origin.split_once("://"));
-    if site.is_some_and(|(_, site)| site.eq_ignore_ascii_case(host)) {
+    if site.is_some_and(|(_, site)| site.eq_ignore_ascii_case(host))
+        || cors::allowed_origin(&app.security.allowed_origins, &head.headers).is_some()
+    {
         return Ok(());
     }
     foreign()

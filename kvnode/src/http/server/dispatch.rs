@@ -25,7 +25,7 @@ use super::audit::AuditedCall;
 use super::authorization::need_of;
 use super::body::RequestBody;
 use super::values::decimal;
-use super::{cross_site, history, routes};
+use super::{cors, cross_site, history, routes};
 use crate::frontend::auth::{Caller, Need};
 use crate::frontend::limits::HEADERS_MAX;
 use crate::frontend::quotas::{ConnectionQuotas, Share};
@@ -64,9 +64,23 @@ impl HttpServer {
 
     /// Answers one request.
     pub async fn answer(&self, request: Request<Incoming>, arrival: &Arrival) -> Response {
+        let origins = &self.app.security.allowed_origins;
+        let origin = (!origins.is_empty())
+            .then(|| cors::allowed_origin(origins, request.headers()).cloned());
+        let mut answer = self.dispatch(request, arrival).await;
+        if let Some(origin) = origin {
+            cors::share(&mut answer, origin);
+        }
+        answer
+    }
+
+    async fn dispatch(&self, request: Request<Incoming>, arrival: &Arrival) -> Response {
         let (app, started) = (&*self.app, Instant::now());
         let (mut head, incoming) = request.into_parts();
         let mut body = RequestBody::new(&head, incoming);
+        if let Some(answer) = cors::preflight(&app.security.allowed_origins, &head) {
+            return self.finished(answer, &head.method, Operation::Other, started);
+        }
         let caller = match cross_site::check(app, &head) {
             Ok(()) => Caller::of(app, arrival.entrance, &head).await,
             Err(refusal) => Err(refusal),

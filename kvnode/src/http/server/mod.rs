@@ -5,6 +5,7 @@ pub mod audit;
 mod authorization;
 pub(crate) mod body;
 pub mod connections;
+mod cors;
 mod cross_site;
 pub mod dispatch;
 pub(crate) mod extract;

@@ -157,23 +157,70 @@ fn described(mut api: utoipa::openapi::OpenApi) -> Vec<u8> {
         }
     }
     // utoipa does not pass `deny_unknown_fields` on to the variants of an enum.
-    let changes = api["components"]["schemas"]["ChangeRequest"]["oneOf"].as_array_mut();
+    let changes = api["components"]["schemas"]["RingChange"]["oneOf"].as_array_mut();
     for change in changes.expect("it is an enum") {
         change["additionalProperties"] = json!(false);
     }
+    for (path, item) in api["paths"].as_object_mut().expect("there are paths") {
+        for (method, operation) in item.as_object_mut().expect("a path has methods") {
+            describe_headers(path, method, operation);
+        }
+    }
     correct_types(&mut api);
+    // These can reach 2^63, where a generated client would fail to decode the whole response as `int64`.
+    for (schema, name) in [("LocateAnswer", "key_hash"), ("ClusterStatus", "read_only_until_ms")] {
+        let field = &mut api["components"]["schemas"][schema]["properties"][name];
+        let types = [
+            json!({"type": "integer", "format": "int64"}),
+            json!({"type": "number", "format": "double"}),
+        ];
+        *field = json!({"description": field["description"], "anyOf": types});
+    }
     api.to_string().into_bytes()
 }
 
-/// utoipa describes an unsigned number as a signed one with a minimum, which halves its range, and a parameter or
-/// body that may be left out as one that may be `null`.
-fn correct_types(part: &mut Value) {
-    let ranges = [("int32", "uint32", u64::from(u32::MAX)), ("int64", "uint64", u64::MAX)];
-    for (signed, unsigned, maximum) in ranges {
-        if part["format"] == signed && part["minimum"].is_u64() && part["maximum"].is_null() {
-            part["format"] = json!(unsigned);
-            part["maximum"] = json!(maximum);
+/// Declares the headers of an operation's responses. Generated clients return only those.
+fn describe_headers(path: &str, method: &str, operation: &mut Value) {
+    let header = |kind: &str, description: &str| {
+        let format = (kind == "integer").then_some(("format".to_owned(), json!("int64")));
+        let schema = [("type".to_owned(), json!(kind))].into_iter().chain(format);
+        json!({"description": description, "schema": Value::Object(schema.collect())})
+    };
+    let is_on_key = path.starts_with("/v1/kv") && path.ends_with("{key}");
+    let is_read = is_on_key && ["get", "head"].contains(&method);
+    for (status, response) in operation["responses"].as_object_mut().expect("there is a default") {
+        let is_error = status == "default";
+        let all = [
+            (true, "KV-Ring-Epoch", header("integer", "The node's ring epoch")),
+            (is_error, "Retry-After", header("integer", "Seconds to wait before a retry")),
+            (is_on_key, "ETag", header("string", "The key's version, in double quotes")),
+            (is_on_key, "KV-Partition", header("integer", "The key's partition")),
+            (is_on_key, "KV-Served-By", header("string", "The node that executed the request")),
+            (is_read, "KV-Expires-At", header("integer", "Expiry time, in Unix milliseconds")),
+            (is_read, "KV-Consistency", header("string", "`stale` for a stale read")),
+            (is_read, "KV-Staleness-Ms", header("integer", "Maximum age of a stale read")),
+            (
+                is_on_key && !is_read,
+                "KV-Idempotent-Replay",
+                header("boolean", "The write was applied before"),
+            ),
+        ];
+        for (_, name, header) in all.into_iter().filter(|(applies, _, _)| *applies) {
+            response["headers"][name] = header;
         }
+    }
+}
+
+/// utoipa describes an unsigned number as a signed one with a minimum, which halves its range, and a parameter or
+/// body that may be left out as one that may be `null`. Generators know no unsigned formats and fall back to 32 bits,
+/// so all these numbers are `int64`.
+fn correct_types(part: &mut Value) {
+    if part["format"] == "int32" && part["minimum"].is_u64() && part["maximum"].is_null() {
+        (part["format"], part["maximum"]) = (json!("int64"), json!(u32::MAX));
+    }
+    let is_integer = part["type"] == "integer" || part["type"][0] == "integer";
+    if is_integer && part["format"].is_null() {
+        part["format"] = json!("int64");
     }
     if let Some(schema) = part.get_mut("schema") {
         if schema["oneOf"][1]["type"] == "null" {

@@ -3,6 +3,7 @@
 mod bodies;
 mod connections;
 mod contents;
+mod cors;
 pub(crate) mod fake;
 mod golden;
 mod keys;
@@ -52,7 +53,17 @@ impl TestServer {
         audit: Option<AuditLog>,
     ) -> Self {
         // The name that these tests give it.
-        let security = HttpSecurity { host_names: vec!["t".to_owned()], audit };
+        let security =
+            HttpSecurity { host_names: vec!["t".to_owned()], audit, ..HttpSecurity::default() };
+        Self::start_secured(fake, limits, credentials, security).await
+    }
+
+    async fn start_secured(
+        fake: Fake,
+        limits: ClientLimits,
+        credentials: Option<Credentials>,
+        security: HttpSecurity,
+    ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopping) = watch::channel(false);

@@ -32,6 +32,44 @@ async fn a_value_expires_and_a_read_says_when() {
 }
 
 #[tokio::test]
+async fn if_match_takes_lists_and_weak_tags_and_works_on_reads() {
+    let server = TestServer::founded().await;
+    let mut connection = server.connect().await;
+    for (request, tags, status, etag) in [
+        ("PUT /v1/kv/a", r#""1", "2""#, 412, None),
+        ("PUT /v1/kv/a", "", 204, Some(r#""1""#)),
+        ("PUT /v1/kv/a", r#"W/"1""#, 204, Some(r#""2""#)),
+        ("GET /v1/kv/a", r#""1", W/"2""#, 200, Some(r#""2""#)),
+        ("GET /v1/kv/a", r#""1""#, 412, Some(r#""2""#)),
+        ("GET /v1/kv/a", r#", "2","#, 200, Some(r#""2""#)),
+        ("DELETE /v1/kv/a", r#""other""#, 412, Some(r#""2""#)),
+        ("GET /v1/kv/b", "*", 404, None),
+        ("PUT /v1/kv/a", r#""1", "9""#, 412, Some(r#""2""#)),
+        ("PUT /v1/kv/a", r#""9", "other", "2", "1""#, 204, Some(r#""3""#)),
+        ("DELETE /v1/kv/a", r#""1", "3""#, 204, None),
+        ("GET /v1/kv/a", "", 404, None),
+    ] {
+        let headers = if tags.is_empty() { String::new() } else { format!("If-Match: {tags}\r\n") };
+        let got = connection.ask(request, &headers, b"").await;
+        assert_eq!((got.status, got.header("etag")), (status, etag), "{request} {tags}");
+    }
+}
+
+#[tokio::test]
+async fn a_write_with_a_list_of_versions_and_a_quoted_hash_as_its_key_is_applied_once() {
+    let server = TestServer::founded().await;
+    let mut connection = server.connect().await;
+    assert_eq!(connection.ask("PUT /v1/kv/n", "", b"0").await.status, 204);
+    // The list also has the version that the write creates.
+    let (tags, hash) = (r#"If-Match: "0", "1", "2", "3", "4""#, "ab".repeat(32));
+    for (key, replay) in [(format!("\"{hash}\""), None), (hash, Some("true"))] {
+        let headers = format!("{tags}\r\nIdempotency-Key: {key}\r\n");
+        let got = connection.ask("POST /v1/kv/n?op=incr", &headers, b"").await;
+        assert_eq!((&got.body[..], got.header("kv-idempotent-replay")), (&b"1"[..], replay));
+    }
+}
+
+#[tokio::test]
 async fn numbers_are_counted_and_values_grow() {
     let server = TestServer::founded().await;
     let mut connection = server.connect().await;

@@ -54,6 +54,19 @@ pub(super) fn parse(text: &str) -> Result<Targets, FilterError> {
     Ok(targets)
 }
 
+/// Checks the setting, and returns it with the standard names of levels.
+pub(crate) fn standard_level(text: &str) -> Result<String, FilterError> {
+    let standard = |part: &str| {
+        let word = part.rsplit('=').next().unwrap_or_default();
+        match word.trim().eq_ignore_ascii_case("warning") {
+            true => format!("{}warn", &part[..part.len() - word.len()]),
+            false => part.to_owned(),
+        }
+    };
+    let text = text.split(',').map(standard).collect::<Vec<_>>().join(",");
+    parse(&text).map(|_| text)
+}
+
 fn level(word: &str) -> Result<LevelFilter, FilterError> {
     let no_level = || FilterError { word: word.to_owned() };
     if word.is_empty() {

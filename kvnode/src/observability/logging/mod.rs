@@ -12,7 +12,7 @@ use tracing_appender::non_blocking::{ErrorCounter, NonBlockingBuilder};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-pub(crate) use filter::FilterError;
+pub(crate) use filter::{FilterError, standard_level};
 pub(crate) use raft::logger as raft_logger;
 
 /// Lines that wait for standard error; further ones are dropped.

@@ -52,7 +52,11 @@ fn whatever_the_description_refers_to_is_there() {
 fn numbers_headers_and_tokens_are_described_as_they_are_taken() {
     let api = description();
     let schemas = &api["components"]["schemas"];
-    assert_eq!(schemas["ApplyRequest"]["properties"]["base_epoch"]["maximum"], u64::MAX);
+    assert_eq!(schemas["ApplyRequest"]["properties"]["base_epoch"]["format"], "int64");
+    assert_eq!(schemas["LocateAnswer"]["properties"]["key_hash"]["anyOf"][1]["format"], "double");
+    assert!(!api.to_string().contains("\"uint"));
+    let headers = &api["paths"]["/v1/kv64/{key}"]["get"]["responses"]["200"]["headers"];
+    assert!(headers["ETag"].is_object() && headers["KV-Expires-At"].is_object(), "{headers}");
     assert_eq!(schemas["BatchOp"]["properties"]["by"]["format"], "int64");
     let parameters = &api["paths"]["/v1/kv64/{key}"]["put"]["parameters"];
     assert_eq!(parameters[0]["name"], "key");

@@ -1,0 +1,111 @@
+//! `If-Match` and `If-None-Match` on single keys (RFC 9110, section 13.1).
+
+use http::HeaderMap;
+use http::header::{IF_MATCH, IF_NONE_MATCH};
+use kvapi::headers::ConditionError;
+use kvapi::{KnownVersions, Precondition, ProblemCode};
+use kvcore::Version;
+use kvcore::partition::{Command, Condition, Write};
+
+use crate::frontend::rejection::{Refusal, refuse};
+use crate::http::server::problem::of_condition;
+
+/// A write may be proposed once for each listed version.
+const VERSIONS_MAX: usize = 16;
+
+/// The conditions of a read.
+#[derive(Debug)]
+pub struct ReadConditions {
+    /// Any other version returns 412.
+    pub required: Option<KnownVersions>,
+    /// These versions return 304.
+    pub known: KnownVersions,
+}
+
+impl ReadConditions {
+    pub fn of(headers: &HeaderMap) -> Result<Self, Refusal> {
+        let required = headers.contains_key(IF_MATCH).then(|| required(headers)).transpose()?;
+        let known = KnownVersions::listed_in(headers, &IF_NONE_MATCH).map_err(of_condition)?;
+        Ok(Self { required, known })
+    }
+}
+
+/// The conditions of a write, of which one has to hold.
+///
+/// A command has a single condition. With several versions, the write is tried with the lowest. If that fails and names
+/// another listed version as the current one, it is tried with that version.
+#[derive(Debug)]
+pub struct WriteConditions {
+    /// The condition of the first attempt.
+    pub first: Condition,
+    /// The other versions, in ascending order.
+    others: Vec<u64>,
+}
+
+impl WriteConditions {
+    /// Reads the headers with a parser for single strong tags, and handles weak tags and lists itself.
+    pub fn of(
+        headers: &HeaderMap,
+        parse: fn(&HeaderMap) -> Result<Precondition, ConditionError>,
+    ) -> Result<Self, Refusal> {
+        let only = |first| Ok(Self { first, others: Vec::new() });
+        match parse(headers) {
+            Ok(Precondition::None) => return only(Condition::Always),
+            Ok(Precondition::Absent) => return only(Condition::Absent),
+            Ok(Precondition::Exists) => return only(Condition::Present),
+            Ok(Precondition::Version(version)) => {
+                return only(Condition::Version(Version(version)));
+            }
+            Err(
+                ConditionError::WeakTag { header }
+                | ConditionError::List { header }
+                | ConditionError::Malformed { header },
+            ) if header == IF_MATCH => {}
+            Err(error) => return Err(of_condition(error)),
+        }
+        if headers.contains_key(IF_NONE_MATCH) {
+            return Err(of_condition(ConditionError::Both));
+        }
+        let Some(mut others) = required(headers)?.versions().map(<[u64]>::to_vec) else {
+            return only(Condition::Present);
+        };
+        others.sort_unstable();
+        others.dedup();
+        if others.len() > VERSIONS_MAX {
+            let detail = format!("`if-match` may list at most {VERSIONS_MAX} versions");
+            return Err(refuse(ProblemCode::MalformedCondition, detail));
+        }
+        // Tags that are not ours match nothing, and no key reaches the highest version.
+        let first = if others.is_empty() { u64::MAX } else { others.remove(0) };
+        Ok(Self { first: Condition::Version(Version(first)), others })
+    }
+
+    /// Whether a failed attempt may be followed by another.
+    pub fn is_list(&self) -> bool {
+        !self.others.is_empty()
+    }
+
+    /// The attempt after one that found this version; none if the version is not listed.
+    pub fn retry(&self, mut command: Command, current: Version) -> Option<Command> {
+        let index = self.others.binary_search(&current.get()).ok()?;
+        let (condition, once) = match &mut command {
+            Command::Put { condition, .. } | Command::Delete { condition, .. } => (condition, None),
+            Command::Write(Write { condition, once, .. }) => (condition, once.as_mut()),
+            _ => return None,
+        };
+        // Versions only rise, which also bounds the attempts.
+        if !matches!(*condition, Condition::Version(tried) if tried < current) {
+            return None;
+        }
+        *condition = Condition::Version(current);
+        // Each attempt is remembered separately, so a repeated request replays them in the same order.
+        if let Some(once) = once {
+            once.place = index as u32 + 1;
+        }
+        Some(command)
+    }
+}
+
+fn required(headers: &HeaderMap) -> Result<KnownVersions, Refusal> {
+    KnownVersions::listed_in(headers, &IF_MATCH).map_err(of_condition)
+}
