@@ -191,6 +191,9 @@ def test_a_secure_cluster_wants_a_token_over_verified_tls(tmp_path: Path) -> Non
             with client.watch("secret") as watch:
                 threading.Timer(0.1, watch.close).start()
                 assert list(watch) == []
+        # As a Windows editor saves it.
+        admin = credentials / "admin.token"
+        admin.write_text(admin.read_text(), encoding="utf-8-sig", newline="\r\n")
         asyncio.run(read_and_watch())
         access = ("--read", "shop/", "--write", "shop/")
         token = cluster.kvctl("--credentials", str(credentials), "token", "create", "shop", *access)

@@ -16,6 +16,8 @@ from .errors import (
 )
 from .values import Event, Value
 
+__version__ = "0.1.0"
+
 __all__ = [
     "AccessError",
     "Append",

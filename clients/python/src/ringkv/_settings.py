@@ -33,7 +33,7 @@ class Settings:
             folder = Path(credentials)
             ca = folder / "ca.crt" if ca is None else ca
             if token is None and (folder / "admin.token").exists():
-                token = (folder / "admin.token").read_text()
+                token = (folder / "admin.token").read_text(encoding="utf-8-sig")
             if endpoints is None:
                 endpoints = endpoints_in(folder)
         given = endpoints or DEFAULT_ENDPOINT
@@ -64,7 +64,7 @@ def endpoint_of(text: str, is_secure: bool) -> str:
 
 def endpoints_in(credentials: Path) -> list[str]:
     """The nodes that credentials were made for; the file has lines of the form `NAME=HOST:PORT,HOST...`."""
-    lines = (credentials / "nodes").read_text().split()
+    lines = (credentials / "nodes").read_text(encoding="utf-8-sig").split()
     return ["https://" + line.partition("=")[2].partition(",")[0] for line in lines]
 
 
@@ -72,7 +72,7 @@ def token_of(text: str | None) -> str | None:
     """A token without the end of the line that its file has."""
     if text is None:
         return None
-    token = text.strip()
+    token = text.removeprefix("\ufeff").strip()
     if not token.startswith("rk_") or not token.isascii() or not token.isprintable():
         raise ValueError("invalid token: expected rk_<id>_<secret>")
     return token
