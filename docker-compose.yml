@@ -5,7 +5,6 @@ version: "3.8"
 
 x-node: &node
   image: ${RINGKV_IMAGE:-ringkv:latest}
-  build: .
   restart: unless-stopped
   read_only: true
   cap_drop: [ALL]
@@ -18,6 +17,8 @@ x-node: &node
 services:
   n1:
     <<: *node
+    # Only this service builds the image: concurrent builds of one tag can fail.
+    build: .
     hostname: n1
     command: >-
       --name n1 --zone z1 --data-dir /data --insecure

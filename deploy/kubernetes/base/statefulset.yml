@@ -13,8 +13,8 @@ spec:
   selector: {}
   template:
     spec:
-      # A stopping node first hands over its leaderships, which takes up to ten seconds.
-      terminationGracePeriodSeconds: 20
+      # After the preStop pause, a node hands over its leaderships, which takes up to ten seconds.
+      terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -40,17 +40,21 @@ spec:
             - --credentials=/credentials/$(POD)
             - --client-addr=0.0.0.0:7400
             - --peer-addr=0.0.0.0:7401
-            - --advertise-client-addr=$(POD).ringkv-$(ZONE):7400
+            - --advertise-client-addr=$(POD).ringkv-$(ZONE).$(NAMESPACE).svc:7400
             - --advertise-peer-addr=$(POD).ringkv-$(ZONE):7401
             - --seeds=ringkv-a-0.ringkv-a:7401,ringkv-b-0.ringkv-b:7401,ringkv-c-0.ringkv-c:7401
-            # The service for clients.
-            - --host-names=ringkv,ringkv.ringkv,ringkv.ringkv.svc
+            # The service for clients. Change the last name if your cluster has another domain.
+            - --host-names=ringkv,ringkv.$(NAMESPACE),ringkv.$(NAMESPACE).svc,ringkv.$(NAMESPACE).svc.cluster.local
           env:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
+            - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
             - { name: ZONE, valueFrom: { fieldRef: { fieldPath: "metadata.labels['ringkv.example/zone']" } } }
           ports:
             - { name: client, containerPort: 7400 }
             - { name: peer, containerPort: 7401 }
+          # Keeps serving until every kube-proxy has removed the pod from the service.
+          lifecycle:
+            preStop: { sleep: { seconds: 5 } }
           # A starting node replays its log, and waits while its disk is full. Restarting it would not help.
           startupProbe:
             httpGet: { path: /livez, port: client, scheme: HTTPS }
@@ -66,7 +70,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
-          # The block cache (256 MiB), the memtables and requests need about 1 GiB.
+          # The node sizes its caches from the memory limit.
           resources:
             requests: { cpu: "1", memory: 2Gi }
             limits: { memory: 2Gi }
