@@ -17,6 +17,7 @@
 //! | 9 | the election timeout can be set, nodes relay connections, partitions have clock offsets, and nodes can change zones |
 //! | 10 | snapshots are streamed without being measured first, and idle partitions sleep |
 //! | 11 | leaders run Redis transactions and scripts, batches can check keys, and Redis databases can be enabled |
+//! | 12 | an idempotency key is the same with and without quotes |
 
 use std::fmt;
 
@@ -69,8 +70,10 @@ impl Level {
     /// The level since which leaders run Redis transactions and scripts, batches can check keys, and Redis databases
     /// can be enabled.
     pub const ELEVENTH: Self = Self(11);
+    /// The level since which an idempotency key is the same with and without quotes.
+    pub const TWELFTH: Self = Self(12);
     /// The newest level that this program supports. It supports all earlier ones, too.
-    pub const NEWEST: Self = Self::ELEVENTH;
+    pub const NEWEST: Self = Self::TWELFTH;
 
     /// Its number.
     #[must_use]

@@ -10,7 +10,7 @@ use super::events::{self, Change, Events};
 use super::once;
 use super::record::{Record, RecordHead};
 use super::staged::Staged;
-use super::system::{Due, Ending, Memory, memory_row};
+use super::system::{Due, Ending, Memory};
 use super::write::{Action, Lifetime, OnceRefusal, Settled, Write, WriteResult};
 use crate::codec::Since;
 use crate::ids::{COUNTER_MAX, LogIndex, Version};
@@ -313,8 +313,8 @@ fn apply_write<R: Records>(
     records: &mut R,
     write: Write,
 ) -> Result<WriteOutcome, R::Error> {
-    let row = write.once.as_ref().map(|once| memory_row(&write.key, once));
-    once::apply(state, records, (row, vec![write]), |state, records, writes| {
+    let row = write.once.as_ref().map(|once| once::row(state, records, &write.key, once));
+    once::apply(state, records, (row.transpose()?, vec![write]), |state, records, writes| {
         let write = writes.into_iter().next().expect("there is one");
         perform(state, records, write).map(Settled::One)
     })

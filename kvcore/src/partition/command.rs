@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::clock::Stamp;
 use super::record::RecordHead;
-use super::write::{Action, Write, short_content_type};
+use super::write::{Action, Once, Write, short_content_type};
 use crate::codec::{self, DecodeError, Since};
 use crate::ids::{LogIndex, Version};
 use crate::level::Level;
@@ -343,7 +343,11 @@ impl Command {
     /// The feature level from which on there is such a command.
     #[must_use]
     pub fn since(&self) -> Level {
+        let has_two_spellings = |once: &Once| once.spelled() != once.name;
         match self {
+            _ if self.writes().iter().filter_map(|it| it.once.as_ref()).any(has_two_spellings) => {
+                Level::TWELFTH
+            }
             Self::Put { condition: Condition::Unchanged(_), .. }
             | Self::Delete { condition: Condition::Unchanged(_), .. } => Level::ELEVENTH,
             Self::Write(_) | Self::Batch(_) | Self::Series(_)

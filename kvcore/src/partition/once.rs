@@ -54,6 +54,24 @@ pub(super) fn apply<R: Records>(
     Ok(WriteOutcome::Settled { settled, is_repeat: false })
 }
 
+/// Where a write is remembered, or would be.
+pub(super) fn row<R: Records>(
+    state: &PartitionState,
+    records: &R,
+    key: &[u8],
+    once: &Once,
+) -> Result<Bytes, R::Error> {
+    let is_remembered = |row: &Bytes| {
+        Ok(records.memory(row)?.is_some_and(|memory| memory.until_ms > state.clock_ms))
+    };
+    let own = memory_row(key, once);
+    match once.respelled().map(|other| memory_row(key, &other)) {
+        // Earlier levels may have remembered two different writes.
+        Some(other) if is_remembered(&other)? && !is_remembered(&own)? => Ok(other),
+        Some(_) | None => Ok(own),
+    }
+}
+
 /// Where a batch that takes effect as a whole is remembered, or would be.
 ///
 /// Nodes before feature level 4 give it the place of its first operation, and with it the row of a write to the key that
@@ -68,7 +86,7 @@ pub(super) fn row_of_batch<R: Records>(
     let is_there = records.memory(&elsewhere)?.is_some_and(|memory| {
         memory.until_ms > state.clock_ms && !matches!(memory.settled, Settled::One(_))
     });
-    Ok(if is_there { elsewhere } else { memory_row(tag, once) })
+    if is_there { Ok(elsewhere) } else { row(state, records, tag, once) }
 }
 
 /// Where a node of the other kind would have a batch remembered.

@@ -11,7 +11,7 @@ use super::command::{Command, Condition};
 use super::once;
 use super::record::{Record, RecordHead};
 use super::system::{Due, Ending, memory_row};
-use super::write::{Action, Lifetime, Write};
+use super::write::{Action, Lifetime, Once, Write};
 
 /// A record of this length is kept whole for a counter.
 const SHORT_RECORD_BYTES: usize = 128;
@@ -101,7 +101,7 @@ impl Forecast {
                 if let Some(Write { key, once: Some(once), .. }) = writes.first() {
                     let tag = key_tag(key).unwrap_or(key);
                     self.memory(once::other_row_of_batch(tag, once));
-                    self.memory(memory_row(tag, once));
+                    self.memories(tag, once);
                 }
                 writes.iter().for_each(|write| self.write(write));
             }
@@ -132,9 +132,16 @@ impl Forecast {
 
     fn single(&mut self, write: &Write) {
         if let Some(once) = &write.once {
-            self.memory(memory_row(&write.key, once));
+            self.memories(&write.key, once);
         }
         self.write(write);
+    }
+
+    fn memories(&mut self, key: &[u8], once: &Once) {
+        self.memory(memory_row(key, once));
+        if let Some(other) = once.respelled() {
+            self.memory(memory_row(key, &other));
+        }
     }
 
     fn write(&mut self, Write { key, action, condition, .. }: &Write) {

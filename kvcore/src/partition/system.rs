@@ -121,7 +121,7 @@ impl Due {
 /// When the name is longer than 255 bytes; it was limited when the request was parsed.
 #[must_use]
 pub fn memory_row(key: &[u8], once: &Once) -> Bytes {
-    let name = once.name.as_bytes();
+    let name = once.spelled().as_bytes();
     let mut row = BytesMut::with_capacity(6 + name.len() + key.len());
     row.put_u8(MEMORY);
     row.put_u8(u8::try_from(name.len()).expect("limited when the request was parsed"));

@@ -199,12 +199,37 @@ impl Once {
     /// The longest time for which a write is remembered, in milliseconds: a day.
     pub const WINDOW_MS_MAX: u64 = 24 * 3600 * 1000;
 
+    /// Ends a name that also matches its other spelling, since feature level 12. Clients cannot send it.
+    const ANY_SPELLING: char = ' ';
+
+    /// The same write, which also counts as a repetition if it was remembered with quotes around its name instead of
+    /// none, or the reverse. It is still remembered as it was spelled, where nodes below feature level 12 look.
+    #[must_use]
+    pub fn in_any_spelling(mut self) -> Self {
+        self.name.push(Self::ANY_SPELLING);
+        self
+    }
+
+    /// The name as its client spelled it.
+    #[must_use]
+    pub fn spelled(&self) -> &str {
+        self.name.strip_suffix(Self::ANY_SPELLING).unwrap_or(&self.name)
+    }
+
+    /// The write with the other spelling of its name, if that matches too.
+    #[must_use]
+    pub fn respelled(&self) -> Option<Self> {
+        let name = self.name.strip_suffix(Self::ANY_SPELLING)?;
+        let unquoted = name.strip_prefix('"').and_then(|name| name.strip_suffix('"'));
+        Some(Self { name: unquoted.map_or_else(|| format!("\"{name}\""), str::to_owned), ..*self })
+    }
+
     /// Whether it keeps to the limits.
     #[must_use]
     pub fn is_legal(&self) -> bool {
         let is_visible = |byte: u8| byte.is_ascii_graphic();
-        (1..=Self::NAME_BYTES_MAX).contains(&self.name.len())
-            && self.name.bytes().all(is_visible)
+        (1..=Self::NAME_BYTES_MAX).contains(&self.spelled().len())
+            && self.spelled().bytes().all(is_visible)
             && (1..=Self::WINDOW_MS_MAX).contains(&self.window_ms)
     }
 }

@@ -348,6 +348,34 @@ fn a_batch_and_a_write_to_the_key_that_is_called_like_its_tag_may_have_one_name(
 }
 
 #[test]
+fn quotes_around_a_name_do_not_matter_also_across_the_upgrade() {
+    let command = |name: &str, is_upgraded: bool, is_batch: bool| {
+        let once = once(name, 0).map(|it| if is_upgraded { it.in_any_spelling() } else { it });
+        let write = Write { once, ..write("n", increment(1)) };
+        if is_batch { Command::Batch(vec![write]) } else { Command::Write(write) }
+    };
+    let (plain, quoted) = ("a", "\"a\"");
+    for is_batch in [false, true] {
+        for (first, retry) in [
+            ((quoted, true), (plain, true)),
+            ((plain, true), (quoted, true)),
+            ((quoted, false), (quoted, true)),
+            ((quoted, false), (plain, true)),
+            ((quoted, true), (quoted, false)),
+            ((plain, true), (plain, false)),
+        ] {
+            let mut partition = Partition::default();
+            for (name, is_upgraded) in [first, retry] {
+                let command = command(name, is_upgraded, is_batch);
+                assert_eq!(command.since() == crate::Level::TWELFTH, is_upgraded);
+                partition.apply(command);
+            }
+            assert_eq!(partition.value("n").as_deref(), Some("1"), "{first:?} {retry:?}");
+        }
+    }
+}
+
+#[test]
 fn a_batch_that_is_sent_again_reads_no_more_than_the_first_time() {
     let mut partition = Partition::default();
     partition.write("long", put(&"x".repeat(1 << 20), Lifetime::Unlimited));

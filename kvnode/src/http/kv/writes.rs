@@ -48,13 +48,14 @@ pub fn once_of(app: &App, headers: &HeaderMap) -> Result<Option<Once>, Refusal> 
     let name = unquoted.filter(|_| name.len() > Once::NAME_BYTES_MAX).unwrap_or(name);
     let (name, window_ms) = (name.to_owned(), window * 1000);
     let once = Once { name, place: 0, taken_ms: app.service().clock_ms(), window_ms };
-    if !once.is_legal() {
+    if !once.is_legal() || once.spelled() != once.name {
         let most = Once::NAME_BYTES_MAX;
         let detail = format!("`{IDEMPOTENCY_KEY}` must be 1 to {most} visible ASCII characters");
         return Err(refuse(ProblemCode::MalformedRequest, detail));
     }
     require_writes(app, "the header `Idempotency-Key`")?;
-    Ok(Some(once))
+    let is_upgraded = app.service().view().is_some_and(|view| view.state.level >= Level::TWELFTH);
+    Ok(Some(if is_upgraded { once.in_any_spelling() } else { once }))
 }
 
 fn text_of<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Refusal> {

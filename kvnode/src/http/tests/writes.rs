@@ -67,6 +67,9 @@ async fn a_write_with_a_list_of_versions_and_a_quoted_hash_as_its_key_is_applied
         let got = connection.ask("POST /v1/kv/n?op=incr", &headers, b"").await;
         assert_eq!((&got.body[..], got.header("kv-idempotent-replay")), (&b"1"[..], replay));
     }
+    for headers in ["Idempotency-Key: \"short\"\r\n", "Idempotency-Key: short\r\n"] {
+        assert_eq!(connection.ask("POST /v1/kv/n?op=incr", headers, b"").await.body, b"2");
+    }
 }
 
 #[tokio::test]
