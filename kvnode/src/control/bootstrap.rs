@@ -301,11 +301,11 @@ mod tests {
                 || founder.listen(TcpListener::from_std(socket.try_clone().unwrap()).unwrap());
             let first = listen();
             wait_for("the request", || !founder.held.lock().unwrap().is_empty()).await;
+            // The request stays held: dropping it would refuse it, maybe before the connection has closed.
             drop(first);
-            founder.held.lock().unwrap().clear();
             let listener = listen();
-            wait_for("the request again", || !founder.held.lock().unwrap().is_empty()).await;
-            let (_, answerer) = founder.held.lock().unwrap().remove(0);
+            wait_for("the request again", || founder.held.lock().unwrap().len() == 2).await;
+            let (_, answerer) = founder.held.lock().unwrap().remove(1);
             answerer.answer(PeerAnswer::FoundingAccepted);
             Ok(listener)
         };
