@@ -16,12 +16,17 @@ use protobuf::{Message as _, ProtobufError};
 use raft::eraftpb::Message;
 use thiserror::Error;
 
+use super::plain;
 use super::scan::count_entries;
 use crate::rpc::messages::{PeerAnswer, PeerRequest, state_size};
 
 /// The most messages and entries, or requests, or answers, that one frame may hold. A few bytes on
 /// the wire become a hundred in memory: this keeps a hostile frame from becoming a flood.
 pub const ITEMS_PER_FRAME_MAX: usize = 1 << 17;
+
+/// What an acknowledgement takes in a frame. Room is made for as many of them as fit, up to a limit.
+const SHORT_MESSAGE_BYTES: usize = 24;
+const MESSAGES_EXPECTED_MAX: usize = 32;
 
 const TAG_RAFT: u8 = 1;
 const TAG_HEARTBEAT: u8 = 2;
@@ -149,7 +154,11 @@ pub fn append_message(body: &mut Vec<u8>, message: &PeerMessage) {
             body.push(TAG_RAFT);
             body.extend_from_slice(&group.get().to_le_bytes());
             append_sized(body, |body| {
-                message.write_to_vec(body).expect("a message without required fields is complete");
+                if !plain::append(body, message) {
+                    message
+                        .write_to_vec(body)
+                        .expect("a message without required fields is complete");
+                }
             });
         }
         PeerMessage::Heartbeat(heartbeat) => append_value(body, TAG_HEARTBEAT, heartbeat),
@@ -197,7 +206,8 @@ pub fn append_message(body: &mut Vec<u8>, message: &PeerMessage) {
 /// # Errors
 /// [`BodyError`]; the connection must then be closed.
 pub fn parse_messages(mut body: &[u8]) -> Result<Vec<PeerMessage>, BodyError> {
-    let mut messages = Vec::new();
+    let mut messages =
+        Vec::with_capacity((body.len() / SHORT_MESSAGE_BYTES).min(MESSAGES_EXPECTED_MAX));
     let mut items_left = ITEMS_PER_FRAME_MAX;
     while body.has_remaining() {
         let tag = body.try_get_u8().map_err(|_| BodyError::Truncated)?;
@@ -206,9 +216,17 @@ pub fn parse_messages(mut body: &[u8]) -> Result<Vec<PeerMessage>, BodyError> {
             _ => GroupId::CLUSTER,
         };
         let bytes = take_sized(&mut body)?;
-        let items = if tag == TAG_RAFT { 1 + count_entries(bytes)? } else { 1 };
-        items_left = items_left.checked_sub(items).ok_or(BodyError::TooMany)?;
-        messages.push(parse_message(tag, group, bytes)?);
+        let plain = (tag == TAG_RAFT).then(|| plain::parse(bytes, items_left)).flatten();
+        let entries = match &plain {
+            Some(message) => message.entries.len(),
+            None if tag == TAG_RAFT => count_entries(bytes)?,
+            None => 0,
+        };
+        items_left = items_left.checked_sub(1 + entries).ok_or(BodyError::TooMany)?;
+        messages.push(match plain {
+            Some(message) => PeerMessage::Raft { group, message },
+            None => parse_message(tag, group, bytes)?,
+        });
     }
     Ok(messages)
 }

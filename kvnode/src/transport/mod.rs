@@ -21,6 +21,7 @@ mod link;
 mod listener;
 mod outbox;
 mod peers;
+mod plain;
 mod relay;
 mod scan;
 mod slots;

@@ -79,7 +79,7 @@ fn scan(mut bytes: &[u8], shape: Shape, entries: &mut usize) -> Result<(), BodyE
     Ok(())
 }
 
-fn take_varint(bytes: &mut &[u8]) -> Result<u64, BodyError> {
+pub(super) fn take_varint(bytes: &mut &[u8]) -> Result<u64, BodyError> {
     /// A varint of 64 bits has at most ten bytes of seven bits each.
     const VARINT_BYTES_MAX: usize = 10;
     let mut value = 0;
