@@ -347,7 +347,8 @@ fn plans(status: &ClusterStatus, told: &Migrations) -> Line {
         // Where the new owner serves, only old copies wait to be deleted; in the grace nobody misses that.
         let in_step = |step| blocked.iter().filter(|it| **it == Some(step)).count();
         let old_copies = in_step(MoveStage::Retiring);
-        let blocked = blocked.len() - old_copies - in_step(MoveStage::Serving);
+        let kept = in_step(MoveStage::Serving);
+        let blocked = blocked.len() - old_copies - kept;
         if old_copies > 0 {
             let detail = format!(
                 "plan {id} cannot delete its old replicas yet ({old_copies}): `kvctl migrate why`"
@@ -368,6 +369,9 @@ fn plans(status: &ClusterStatus, told: &Migrations) -> Line {
         }
         under_way.push(match (plan.phase, plan.grace_ends_at) {
             (PlanPhase::Moving, _) => format!("plan {id} is transferring data"),
+            (PlanPhase::Published, Some(_)) if kept > 0 => format!(
+                "plan {id} is in effect, but cannot delete its old replicas yet ({kept}): `kvctl migrate why`"
+            ),
             (PlanPhase::Published, Some(at)) => {
                 format!("plan {id} is in effect, old replicas are kept until {}", output::utc(at))
             }
