@@ -58,6 +58,7 @@ impl Live {
                 disk_reserve_bytes: 0,
                 storage: StorageSettings::default(),
                 settings: Settings::default(),
+                shards: kvcore::Shards::ONE,
                 credentials: None,
                 faults: Faults::NONE,
             });

@@ -237,6 +237,7 @@ impl Large {
             Effect::Reply { .. }
             | Effect::LoadChanged(_)
             | Effect::Warm { .. }
+            | Effect::Mail { .. }
             | Effect::LeaderChanged { .. }
             | Effect::DropSnapshot { .. }
             | Effect::SweepGeneration { .. }

@@ -76,7 +76,7 @@ pub enum StepOutcome {
 }
 
 /// The wall clocks of a cluster, as one node sees them.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Clocks {
     /// This node's own as far as it counts, and when it was read.
     own: (u64, Time),
@@ -85,12 +85,12 @@ pub(crate) struct Clocks {
     others: BTreeMap<NodeId, Other>,
     /// When another node was asked for the first time, or when the first answered.
     began: Option<Time>,
-    /// What this node's wall clock was ahead of its monotonic one at its last shift, and whether any clock has shifted.
+    /// What this node's wall clock was ahead of its monotonic one at its last shift, and how often a clock has shifted.
     shifted_to_ms: Option<i128>,
-    has_shifted: bool,
+    shifts: u64,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Other {
     /// When its last heartbeat was sent, on its clock, and when it came, on this node's.
     last: Option<(Time, Time)>,
@@ -132,15 +132,20 @@ impl Clocks {
             self.step = Some((ClockStep { by_ms, outcome }, since));
         }
         if outcome == StepOutcome::Accepted {
-            self.own = (unix_ms, now);
+            self.set_own(unix_ms, now);
         }
         is_step && outcome == StepOutcome::Accepted
     }
 
-    /// Whether a clock has been set, has drifted or was first heard since the last call.
-    pub fn take_shift(&mut self, now: Time) -> bool {
-        let ahead_ms = i128::from(self.own_ms(now)) - monotonic_ms(now);
-        note_shift(&mut self.shifted_to_ms, ahead_ms) | std::mem::take(&mut self.has_shifted)
+    fn set_own(&mut self, unix_ms: u64, now: Time) {
+        self.own = (unix_ms, now);
+        let ahead_ms = i128::from(unix_ms) - monotonic_ms(now);
+        self.shifts += u64::from(note_shift(&mut self.shifted_to_ms, ahead_ms));
+    }
+
+    /// How often a clock has been set, has drifted or was first heard.
+    pub fn shifts(&self) -> u64 {
+        self.shifts
     }
 
     /// The last step of this node's wall clock, if that was lately.
@@ -196,7 +201,7 @@ impl Clocks {
         if round_trip <= usual + DELAY_MAX || other.ahead_ms.is_none() {
             let then = i128::from(sample.unix_ms) + i128::from(millis(round_trip / 2));
             let ahead_ms = then - monotonic_ms(now);
-            self.has_shifted |= note_shift(&mut other.shifted_to_ms, ahead_ms);
+            self.shifts += u64::from(note_shift(&mut other.shifted_to_ms, ahead_ms));
             let is_first = other.ahead_ms.replace(ahead_ms).is_none();
             if is_first {
                 self.doubt_start(now);
@@ -214,7 +219,7 @@ impl Clocks {
         if by_ms > STEP_MS && self.step.is_none() {
             let by_ms = i64::try_from(by_ms).unwrap_or(i64::MAX);
             self.step = Some((ClockStep { by_ms, outcome: StepOutcome::Pending }, now));
-            self.own = (latest_ms, now);
+            self.set_own(latest_ms, now);
         }
     }
 

@@ -13,9 +13,11 @@ use crate::faults::Hold;
 use crate::flow::{Limit, Load, Pressure};
 use crate::identity::{Fence, Incarnation};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
+use crate::mail::Mail;
 use crate::message::{CopyFailure, DiskRoom, Implausible, PeerMessage};
 use crate::partition::{Command, PartitionDigest, PartitionState, RowRead, WriteOutcome};
 use crate::read_gate::ReadGate;
+use crate::shards::ShardId;
 use crate::snapshot::{BuiltSnapshot, SnapshotManifest};
 use crate::storage::{FetchedRow, Prefetch, PrefetchTicket};
 use crate::time::Time;
@@ -50,6 +52,8 @@ pub enum Event<R> {
     /// A read of many partitions wants the sleeping ones that are led here confirmed, without waking them. After the reply,
     /// the gates of those that still sleep show that they were complete after this event.
     ConfirmSleeping {
+        /// The shard whose partitions are meant.
+        shard: ShardId,
         /// Who waits.
         reply: R,
     },
@@ -196,6 +200,13 @@ pub enum Event<R> {
     StorePressure(Pressure),
     /// Hold plans back in one place, or let them go on; only tests do.
     Hold(Option<Hold>),
+    /// What another shard has sent by [`Effect::Mail`].
+    Mail {
+        /// The receiver.
+        shard: ShardId,
+        /// The mail.
+        mail: Mail,
+    },
 }
 
 /// Something the shell must do. Effects of one turn are carried out in order, after the turn's
@@ -208,6 +219,13 @@ pub enum Effect<R> {
         to: NodeId,
         /// The message.
         message: PeerMessage,
+    },
+    /// Say [`Event::Mail`] to another shard. It must arrive, and in order.
+    Mail {
+        /// The receiver.
+        shard: ShardId,
+        /// The mail.
+        mail: Mail,
     },
     /// Answer whoever asked.
     Reply {

@@ -18,6 +18,7 @@
 //! | 10 | snapshots are streamed without being measured first, and idle partitions sleep |
 //! | 11 | leaders run Redis transactions and scripts, batches can check keys, and Redis databases can be enabled |
 //! | 12 | an idempotency key is the same with and without quotes |
+//! | 13 | nodes report their number of shards, and partitions sleep on all shards |
 
 use std::fmt;
 
@@ -72,6 +73,8 @@ impl Level {
     pub const ELEVENTH: Self = Self(11);
     /// The level since which an idempotency key is the same with and without quotes.
     pub const TWELFTH: Self = Self(12);
+    /// The level since which nodes report their number of shards, and partitions sleep on all shards.
+    pub const THIRTEENTH: Self = Self(13);
     /// The newest level that this program supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::TWELFTH;
 

@@ -14,6 +14,7 @@ use crate::flow::Load;
 use crate::ids::{GroupId, LogIndex, ReplicaId, Revision, Term};
 use crate::outline::Outline;
 use crate::partition::PartitionDigest;
+use crate::shards::{ShardId, Shards};
 use crate::time::Time;
 
 /// A message from one node's core to another's. The frame around it names cluster, sender and the
@@ -151,6 +152,18 @@ pub struct SleepHeartbeat {
     pub checksum: u64,
     /// Whether a read waits for the response. Otherwise it leaves with the receiver's next heartbeats.
     pub is_urgent: bool,
+    /// The shards that have these groups.
+    #[serde(with = "Since::<13>")]
+    pub shards: ShardPair,
+}
+
+/// A shard that leads sleeping groups, and the shard of another node that follows them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardPair {
+    /// The shard that leads.
+    pub leader: ShardId,
+    /// The shard that follows.
+    pub follower: ShardId,
 }
 
 /// The response to a [`SleepHeartbeat`].
@@ -162,6 +175,9 @@ pub struct SleepResponse {
     pub returned: Time,
     /// The groups among them that do not sleep on the sender; none if the checksum differs, and then no group sleeps.
     pub awake: Option<Vec<GroupId>>,
+    /// The shards of the heartbeat.
+    #[serde(with = "Since::<13>")]
+    pub shards: ShardPair,
 }
 
 /// A heartbeat of one group, or the answer to it.
@@ -278,6 +294,9 @@ pub struct NodeHeartbeat {
     /// Whether the sender has a replica of group 0 that cannot vote.
     #[serde(with = "Since::<8>")]
     pub is_voteless: bool,
+    /// How many shards the sender has.
+    #[serde(with = "Since::<13>")]
+    pub shards: Shards,
 }
 
 /// What a heartbeat says of clocks.

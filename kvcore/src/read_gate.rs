@@ -32,6 +32,7 @@ pub struct ReadGate {
     clock_ahead_ms: AtomicU64,
     renewal_asked: AtomicBool,
     is_learner: AtomicBool,
+    has_reader: AtomicBool,
     lease_unchecked: bool,
 }
 
@@ -115,6 +116,19 @@ impl ReadGate {
         let nanos =
             self.complete_asleep().unwrap_or(0).max(self.complete_at.load(Ordering::Acquire));
         (nanos > 0).then(|| Time::from_nanos(nanos))
+    }
+
+    /// Notes that somebody reads from the replica, so that a follower applies entries without delay.
+    pub fn note_reader(&self) {
+        // Readers do not write to a cache line that all of them share.
+        if !self.has_reader.load(Ordering::Relaxed) {
+            self.has_reader.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether somebody has since the last call.
+    pub(crate) fn take_reader(&self) -> bool {
+        self.has_reader.load(Ordering::Relaxed) && self.has_reader.swap(false, Ordering::Relaxed)
     }
 
     /// Whether the replica sleeps.

@@ -81,6 +81,18 @@ pub struct Vitals {
     pub catching_up: u32,
 }
 
+impl Vitals {
+    /// Those of a node, from those of its shards in their order.
+    #[must_use]
+    pub fn of_shards(shards: impl IntoIterator<Item = Self>) -> Self {
+        let add = |node: Self, shard: Self| Self {
+            catching_up: node.catching_up + shard.catching_up,
+            ..node
+        };
+        shards.into_iter().reduce(add).unwrap_or_default()
+    }
+}
+
 /// What the nodes report that answered in time.
 pub type Reports = BTreeMap<NodeId, NodeReport>;
 

@@ -306,6 +306,7 @@ fn log_sizing(config: &Config, machine: &Machine) {
         request_buffer_bytes = %config.bodies_bytes_max,
         response_buffer_bytes = %config.answers_bytes_max,
         background_jobs = config.background_jobs,
+        shards = config.shards,
         open_files_max = config.open_files_max,
         "resource limits configured"
     );
@@ -369,6 +370,7 @@ fn node_config(
         disk_reserve_bytes: config.disk_reserve_bytes.get() as u64,
         storage: config.storage_settings(),
         settings: config.core_settings(),
+        shards: config.core_shards(),
         credentials,
         faults: hooks.faults,
         #[cfg(feature = "faults")]

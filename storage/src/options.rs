@@ -30,6 +30,8 @@ pub struct StorageSettings {
     pub background_jobs: i32,
     /// Bytes per second that flushes and compactions may write; 0 for no limit.
     pub compaction_bytes_per_second: u64,
+    /// Whether several threads write batches at the same time.
+    pub has_many_writers: bool,
     /// Files of the store kept open.
     pub open_files_max: i32,
     /// Bytes after which a chunk of a snapshot is full; one record more may fit in.
@@ -49,6 +51,7 @@ impl Default for StorageSettings {
             wal_bytes_max: 384 << 20,
             background_jobs: 2,
             compaction_bytes_per_second: 0,
+            has_many_writers: false,
             open_files_max: 4096,
             snapshot_chunk_bytes: 1 << 20,
             install_file_bytes: 32 << 20,
@@ -117,8 +120,8 @@ pub(super) fn database(
     options.set_bytes_per_sync(1 << 20);
     // Deleting obsolete files is left to background threads, never to a reader's.
     options.set_avoid_unnecessary_blocking_io(true);
-    // One thread writes: the machinery for concurrent writers only costs.
-    options.set_allow_concurrent_memtable_write(false);
+    // Where one thread writes, the machinery for concurrent writers only costs.
+    options.set_allow_concurrent_memtable_write(settings.has_many_writers);
     options.set_enable_write_thread_adaptive_yield(false);
     // Log files of RocksDB's own are kept short, periodic dumps are off: metrics serve that.
     options.set_stats_dump_period_sec(0);

@@ -19,6 +19,9 @@ use super::warm::{WarmRead, WarmRows};
 /// log down a little, until a compaction has taken it to the bottom.
 const SINGLE_DELETES_MAX: u64 = 16;
 
+/// Room for a change with a small value, so that most batches are allocated once.
+const OP_BYTES_EXPECTED: usize = 384;
+
 /// The core's handle: one turn is one RocksDB batch, written without waiting for the disk.
 pub struct StoreHandle {
     database: Database,
@@ -103,7 +106,9 @@ impl StoreHandle {
                 batch.put_cf(meta, keys::replica(*group), codec::encode(record));
             }
             WriteOp::Progress { group, progress } => {
-                batch.put_cf(meta, keys::progress(*group), codec::encode(progress));
+                self.value.clear();
+                codec::append(&mut self.value, Level::FIRST, progress);
+                batch.put_cf(meta, keys::progress(*group), &self.value);
             }
             &WriteOp::Tombstone { group, replica } => {
                 self.warm.clear();
@@ -183,7 +188,8 @@ impl Store for StoreHandle {
             if let Some(level) = level {
                 self.database.raise_level(level)?;
             }
-            let mut raw = rocksdb::WriteBatch::default();
+            let mut raw =
+                rocksdb::WriteBatch::with_capacity_bytes(batch.ops.len() * OP_BYTES_EXPECTED);
             let families = Families::of(&database);
             for op in &batch.ops {
                 self.add(&mut raw, op, families);

@@ -149,6 +149,7 @@ impl World {
                 self.ask_for_round(number, attempt);
             }
             Step::Told { .. } => {
+                gate.note_reader();
                 self.read_goes_on(number, read, step, LOOK_EVERY..LOOK_EVERY + 1);
             }
             Step::Read { generation, read: found } => {

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use kvcore::decisions::bootstrap;
-use kvcore::{ClusterClock, Core, CoreConfig, Event};
+use kvcore::{ClusterClock, Core, CoreConfig, Event, Shards};
 
+use super::cores::Cores;
 use super::node::Process;
 use super::profile::SECONDS;
 use super::report::Violation;
@@ -34,17 +35,17 @@ impl World {
             return Ok(());
         }
         let Some(backlog) = self.nodes[node].backlog.take() else { return Ok(()) };
-        if let Some(process) = &mut self.nodes[node].process {
-            process.turn_at = None;
-        }
+        let Some(process) = &mut self.nodes[node].process else { return Ok(()) };
+        let shards = process.core.shards;
+        shards.all().for_each(|shard| process.core.thread(shard).turn_at = None);
         for happening in backlog {
             // The turn that it slept through is the next one, which sees all its mail.
             self.happens(happening)?;
-            if one_by_one && self.nodes[node].process.is_some() {
-                self.turn(node)?;
+            if one_by_one {
+                shards.all().try_for_each(|shard| self.turn(node, shard))?;
             }
         }
-        self.schedule_turn(node, 0);
+        shards.all().for_each(|shard| self.schedule_turn(node, shard, 0));
         Ok(())
     }
 
@@ -67,9 +68,11 @@ impl World {
             return Ok(());
         }
         node.incarnation += 1;
-        let random =
-            Rng::new(self.setup.seed ^ ((number as u64) << 48) ^ (node.incarnation << 32)).draw();
-        let provenance = node.disk.notes.start(random);
+        let mut rng =
+            Rng::new(self.setup.seed ^ ((number as u64) << 48) ^ (node.incarnation << 32));
+        let provenance = node.disk.notes.start(rng.draw());
+        let shards = u8::try_from(rng.within(&self.setup.shards)).ok();
+        let shards = shards.and_then(|it| Shards::try_from(it).ok()).expect("a few shards");
         let incarnation = provenance.incarnation;
         node.backlog = None;
         let clock = Arc::<ClusterClock>::default();
@@ -86,7 +89,7 @@ impl World {
         let boot = node.disk.boot();
         let has_view = boot.view.is_some();
         let mut effects = Vec::new();
-        let core = Core::boot(config, boot, &mut effects);
+        let core = Cores::new(shards, Core::boot_shards(&config, shards, boot, &mut effects));
         node.process = Some(Process {
             core,
             incarnation,
@@ -94,8 +97,6 @@ impl World {
             clock,
             eviction: Default::default(),
             gates: BTreeMap::new(),
-            inbox: Vec::new(),
-            turn_at: None,
             sync_ends: self.now,
             copying: BTreeMap::new(),
             epoch: 0,
@@ -121,7 +122,7 @@ impl World {
             self.tell(number, Event::AdoptView(view));
         }
         self.read_wall_clock(number);
-        self.schedule_turn(number, 0);
+        shards.all().for_each(|shard| self.schedule_turn(number, shard, 0));
         Ok(())
     }
 

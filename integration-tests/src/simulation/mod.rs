@@ -14,6 +14,7 @@
 
 pub mod clients;
 pub mod copied_disks;
+mod cores;
 mod decisions;
 pub mod disk;
 pub mod ending;

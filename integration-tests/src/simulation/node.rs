@@ -8,9 +8,10 @@ use kvcore::group::Role;
 use kvcore::identity::Incarnation;
 use kvcore::read_gate::ReadGate;
 use kvcore::snapshot::SnapshotManifest;
-use kvcore::{ClusterClock, Core, Event, Generation, GroupId, LogIndex, ReplicaId, Term, Time};
+use kvcore::{ClusterClock, Generation, GroupId, LogIndex, ReplicaId, Term, Time};
 use placement::NodeId;
 
+use super::cores::Cores;
 use super::disk::Disk;
 use super::profile::MILLIS;
 use super::world::Happening;
@@ -79,8 +80,8 @@ pub struct Seen {
 
 /// A running process.
 pub struct Process {
-    /// The core.
-    pub core: Core<u64>,
+    /// The core of each shard.
+    pub core: Cores,
     /// Which start of its disk it is.
     pub incarnation: Incarnation,
     /// The processes that it has admitted.
@@ -91,10 +92,6 @@ pub struct Process {
     pub eviction: EvictionTimers,
     /// What reads go through.
     pub gates: BTreeMap<GroupId, Arc<ReadGate>>,
-    /// Events that wait for the next turn.
-    pub inbox: Vec<Event<u64>>,
-    /// When the next turn is due.
-    pub turn_at: Option<u64>,
     /// When the last sync asked for will be complete.
     pub sync_ends: u64,
     /// Snapshots that it takes.

@@ -387,6 +387,8 @@ pub struct Setup {
     pub faults: Faults,
     /// The feature level at which the cluster is founded.
     pub level: Level,
+    /// How many shards a process has: one of these, drawn at each start.
+    pub shards: Range<u64>,
 }
 
 impl Setup {
@@ -411,6 +413,7 @@ impl Setup {
             faults: Faults::NONE,
             // In every third run of each profile an upgrade has yet to be finished.
             level: if seed / 12 % 3 == 2 { Level::FIRST } else { Level::NEWEST },
+            shards: 1..2,
         }
     }
 

@@ -9,6 +9,7 @@ mod leadership;
 mod membership;
 mod recovery;
 mod seeds;
+mod shards;
 mod sleep;
 mod stage;
 mod timeouts;

@@ -11,7 +11,7 @@ use kvcore::partition::RecordMap;
 use kvcore::snapshot::BuiltSnapshot;
 use kvcore::snapshot::SnapshotManifest;
 use kvcore::storage::Prefetch;
-use kvcore::{Effect, Event, Generation, GroupId, Reply, SnapshotId, SyncId};
+use kvcore::{Effect, Event, Generation, GroupId, Reply, ShardId, Shards, SnapshotId, SyncId};
 use placement::{NodeId, PartitionBits, PartitionId};
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -31,46 +31,58 @@ const CHUNK_RECORDS: usize = 1;
 const QUICK_CHUNK: Range<u64> = MILLIS..5 * MILLIS;
 /// Chunks of the smallest snapshot; the last ones are empty, but take their time.
 const CHUNKS_MIN: usize = 8;
+/// For how long one shard may fall behind the others.
+const LONG_TURN: Range<u64> = MILLIS..300 * MILLIS;
 /// Failed tries of a chunk after which a copy is given up.
 const CHUNK_FAILURES_MAX: u32 = 5;
 
 impl World {
     /// Hands an event to a core; it sees it in its next turn.
     pub fn tell(&mut self, node: usize, event: Event<u64>) {
-        if let Some(process) = &mut self.nodes[node].process {
-            process.inbox.push(event);
+        let Some(process) = &mut self.nodes[node].process else { return };
+        let mut told = Vec::new();
+        process.core.shards.route(event, |shard, event| {
+            process.core.thread(shard).inbox.push(event);
+            told.push(shard);
+        });
+        for shard in told {
             let reaction = self.rng.within(&REACTION);
-            self.schedule_turn(node, reaction);
+            self.schedule_turn(node, shard, reaction);
         }
     }
 
-    pub(super) fn schedule_turn(&mut self, number: usize, delay: u64) {
-        let at = self.now + delay;
+    pub(super) fn schedule_turn(&mut self, number: usize, shard: ShardId, delay: u64) {
         let node = &mut self.nodes[number];
         let incarnation = node.incarnation;
         let Some(process) = &mut node.process else { return };
-        if process.turn_at.is_none_or(|due| at < due) {
-            process.turn_at = Some(at);
-            self.at(at, Happening::Turn { node: number, incarnation });
+        let thread = process.core.thread(shard);
+        let at = thread.busy_until.max(self.now + delay);
+        if thread.turn_at.is_none_or(|due| at < due) {
+            thread.turn_at = Some(at);
+            self.at(at, Happening::Turn { node: number, incarnation, shard });
         }
     }
 
-    /// Makes a turn of a node's core, audits it, and carries out what it wants.
-    pub(super) fn turn(&mut self, number: usize) -> Result<(), Violation> {
+    /// Makes a turn of a shard's core, audits it, and carries out what it wants.
+    pub(super) fn turn(&mut self, number: usize, shard: ShardId) -> Result<(), Violation> {
         let now = self.now;
         let node = &mut self.nodes[number];
         let Some(process) = &mut node.process else { return Ok(()) };
-        process.turn_at = None;
-        let installing = installing(&process.inbox);
+        let may_lag = process.core.shards != Shards::ONE && !self.clearing;
+        let thread = process.core.thread(shard);
+        thread.turn_at = None;
+        if may_lag && self.rng.chance(self.setup.profile.slow_per_mille / 4) {
+            thread.busy_until = now + self.rng.within(&LONG_TURN);
+        }
+        let installing = installing(&thread.inbox);
         let mut effects = Vec::new();
         let local = node.clock.local(now);
         node.disk.clear_attic();
-        if let Err(error) =
-            process.core.turn(local, &mut process.inbox, &mut node.disk, &mut effects)
+        if let Err(error) = thread.core.turn(local, &mut thread.inbox, &mut node.disk, &mut effects)
         {
             return self.store_failed(number, &error);
         }
-        let wake = node.clock.moment(process.core.next_wake(), now);
+        let wake = node.clock.moment(thread.core.next_wake(), now);
         self.note(3, &[number as u64, effects.len() as u64]);
         for effect in &effects {
             if let Effect::ReplicaCreated { group, gate } = effect {
@@ -86,7 +98,7 @@ impl World {
             false => self.audit(number, &installing)?,
         }
         self.carry_out_all(number, effects)?;
-        self.schedule_turn(number, wake - now);
+        self.schedule_turn(number, shard, wake - now);
         Ok(())
     }
 
@@ -112,7 +124,10 @@ impl World {
                 self.an_older_program_could_read_it(number, &message)?;
                 self.send(number, to, message);
             }
+            // An earlier effect of the turn has ended the process, and with it its connections.
+            Effect::Reply { .. } if self.nodes[number].process.is_none() => {}
             Effect::Reply { to, reply, steps: _ } => self.reply(number, to, reply)?,
+            Effect::Mail { shard, mail } => self.tell(number, Event::Mail { shard, mail }),
             Effect::Sync { sync } => self.start_sync(number, sync),
             Effect::FetchEntries { group, low, high, bytes_max } => {
                 self.counters.fetches += 1;

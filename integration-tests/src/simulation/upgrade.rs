@@ -51,7 +51,8 @@ fn level_of(message: &PeerMessage) -> u8 {
         | PeerMessage::GroupHeartbeats { .. }
         | PeerMessage::GroupHeartbeatAnswers { .. } => Level::THIRD.get(),
         PeerMessage::OutlineRequest { .. } | PeerMessage::Outline { .. } => Level::EIGHTH.get(),
-        PeerMessage::SleepHeartbeat(_) | PeerMessage::SleepResponse(_) => Level::TENTH.get(),
+        PeerMessage::SleepHeartbeat(beat) => of(beat).max(Level::TENTH.get()),
+        PeerMessage::SleepResponse(response) => of(response).max(Level::TENTH.get()),
         PeerMessage::SnapshotFailed { group, replica, reason } => of(&(group, replica, reason)),
         PeerMessage::SnapshotTaking { group, replica, progress } => of(&(group, replica, progress)),
         PeerMessage::Report(reports) => of(reports),

@@ -11,7 +11,9 @@ use bytes::Bytes;
 use kvcore::cluster::ClusterState;
 use kvcore::group::{GroupSummary, Role};
 use kvcore::read_gate::ReadTicket;
-use kvcore::{Effect, Event, Generation, GroupId, Level, LogIndex, ReplicaId, Reply, SyncId, Term};
+use kvcore::{
+    Effect, Event, Generation, GroupId, Level, LogIndex, ReplicaId, Reply, ShardId, SyncId, Term,
+};
 use placement::NodeId;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -36,8 +38,8 @@ const CACHE_MISSES: [u64; 3] = [300, 1000, 0];
 /// Something that is going to happen.
 #[derive(Debug)]
 pub(crate) enum Happening {
-    /// A process makes a turn.
-    Turn { node: usize, incarnation: u64 },
+    /// A shard of a process makes a turn.
+    Turn { node: usize, incarnation: u64, shard: ShardId },
     /// A message arrives.
     Arrival(Parcel),
     /// A sync is complete.
@@ -338,12 +340,11 @@ impl World {
     pub(super) fn happens(&mut self, happening: Happening) -> Result<(), Violation> {
         let Some(happening) = self.unless_stopped(happening) else { return Ok(()) };
         match happening {
-            Happening::Turn { node, incarnation } => {
-                let due = self.process(node, incarnation).is_some_and(|it| it.turn_at.is_some());
-                if due
-                    && self.process(node, incarnation).and_then(|it| it.turn_at) <= Some(self.now)
-                {
-                    self.turn(node)?;
+            Happening::Turn { node, incarnation, shard } => {
+                let due =
+                    self.process(node, incarnation).and_then(|it| it.core.thread(shard).turn_at);
+                if due.is_some_and(|at| at <= self.now) {
+                    self.turn(node, shard)?;
                 }
             }
             Happening::Arrival(parcel) => self.arrival(parcel)?,

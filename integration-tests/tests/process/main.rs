@@ -65,6 +65,7 @@ mod saturation;
 mod scaling;
 mod scrubbed;
 mod secured;
+mod shards;
 mod starting;
 mod status;
 mod surroundings;

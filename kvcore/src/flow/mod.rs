@@ -10,6 +10,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use placement::NodeId;
@@ -175,7 +177,7 @@ pub(crate) fn pressure_of_group(own: Load, voters: &[Voter]) -> Pressure {
 }
 
 /// A node's part in flow control.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Flow {
     /// The last word of the store.
     pub store: Pressure,
@@ -188,8 +190,8 @@ pub(crate) struct Flow {
     others: BTreeMap<NodeId, (Load, Time)>,
     /// How many of these reports are of a node that does not keep up.
     others_loaded: usize,
-    /// The writes admitted so far have had their turn then.
-    next_turn: Time,
+    /// The writes admitted so far have had their turn then. Clones share it, so all shards admit writes at one rate.
+    next_turn: Arc<AtomicU64>,
 }
 
 impl Flow {
@@ -246,20 +248,23 @@ impl Flow {
     }
 
     /// When a write of so many bytes may be proposed under a pressure; the limit if it is rejected.
-    pub fn admit(&mut self, pressure: Pressure, bytes: usize, now: Time) -> Result<Time, Limit> {
+    pub fn admit(&self, pressure: Pressure, bytes: usize, now: Time) -> Result<Time, Limit> {
         if pressure.per_mille < SLOW {
             return Ok(now);
         }
-        let turn = self.next_turn.max(now);
-        if pressure.per_mille >= REJECT || turn.since(now) > DELAY_MAX {
+        if pressure.per_mille >= REJECT {
             return Err(pressure.limit);
         }
         let (left, span) = (u64::from(REJECT - pressure.per_mille), u64::from(REJECT - SLOW));
         let rate = (RATE_MAX * left * left / (span * span)).max(RATE_MIN);
         let takes = Duration::from_micros(bytes as u64 * 1_000_000 / rate);
         // The pressure is another by the time that a huge write would have had its turn.
-        self.next_turn = turn + takes.min(4 * DELAY_MAX);
-        Ok(turn)
+        let takes = takes.min(4 * DELAY_MAX);
+        let turn = |next| Time::from_nanos(next).max(now);
+        let after =
+            |next| (turn(next).since(now) <= DELAY_MAX).then(|| (turn(next) + takes).as_nanos());
+        let before = self.next_turn.fetch_update(Ordering::Relaxed, Ordering::Relaxed, after);
+        before.map(turn).map_err(|_| pressure.limit)
     }
 }
 

@@ -44,7 +44,7 @@ fn writes_are_held_back_only_when_no_majority_keeps_up() {
 #[test]
 fn the_admitted_rate_falls_with_the_pressure_and_no_write_waits_long() {
     let admitted_mib = |per_mille| {
-        let (mut flow, mut admitted) = (Flow::default(), 0);
+        let (flow, mut admitted) = (Flow::default(), 0);
         for millisecond in 0..10_000 {
             let now = Time::from_nanos(millisecond * 1_000_000);
             match flow.admit(pressure(per_mille), 1 << 17, now) {

@@ -202,6 +202,11 @@ impl Freshness {
         }
     }
 
+    /// Whether readers learn how new their state is once more is applied.
+    pub fn awaits_entries(&self) -> bool {
+        self.proven.is_some()
+    }
+
     /// Tells readers how new the state that they see now is, if they may see any.
     pub fn show_complete(&mut self, raft: &RaftGroup) {
         if raft.is_damaged() || raft.is_set_aside() {

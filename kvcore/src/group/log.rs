@@ -115,13 +115,10 @@ impl GroupLog {
         self.tail.iter().filter(move |entry| entry.index > applied)
     }
 
-    /// Drops applied entries from memory until they fit.
-    pub fn trim(&mut self, bytes_max: u64) {
-        while self.tail_bytes > bytes_max
-            && self
-                .tail
-                .front()
-                .is_some_and(|entry| entry.index <= self.progress.applied.index.get())
+    /// Drops applied entries from memory until they fit, and those up to `unneeded` in any case.
+    pub fn trim(&mut self, bytes_max: u64, unneeded: LogIndex) {
+        while self.first_in_tail() <= self.progress.applied.index
+            && (self.tail_bytes > bytes_max || self.first_in_tail() <= unneeded)
         {
             self.tail_bytes -= entry_bytes(&self.tail.pop_front().expect("it has a front"));
         }
@@ -218,7 +215,7 @@ impl GroupLog {
     }
 
     fn first_in_tail(&self) -> LogIndex {
-        self.tail.front().map_or(self.last.next(), |entry| LogIndex(entry.index))
+        LogIndex(self.last.next().get() - self.tail.len() as u64)
     }
 }
 

@@ -63,9 +63,19 @@ fn a_log_truncated_to_its_end_goes_on_in_another_term() {
 }
 
 #[test]
+fn entries_that_nobody_needs_leave_memory_once_they_are_applied() {
+    for (unneeded, first_kept) in [(4, 5), (10, 8)] {
+        let mut log = log(10, 7);
+        log.trim(u64::MAX, LogIndex(unneeded));
+        assert!(indexes(&log, first_kept - 1, 11, u64::MAX).is_err());
+        assert_eq!(indexes(&log, first_kept, 11, u64::MAX).unwrap()[0], first_kept);
+    }
+}
+
+#[test]
 fn entries_that_left_memory_are_asked_for_and_lent_once() {
     let mut log = log(10, 9);
-    log.trim(200);
+    log.trim(200, LogIndex(0));
     assert!(indexes(&log, 3, 6, u64::MAX).is_err());
     let wanted = log.take_wanted_entries();
     assert_eq!(wanted.len(), 1);
@@ -80,7 +90,7 @@ fn entries_that_left_memory_are_asked_for_and_lent_once() {
 #[test]
 fn unapplied_entries_never_leave_memory() {
     let mut log = log(10, 4);
-    log.trim(0);
+    log.trim(0, LogIndex(0));
     assert_eq!(indexes(&log, 5, 11, u64::MAX).unwrap(), [5, 6, 7, 8, 9, 10]);
 }
 
@@ -107,7 +117,7 @@ fn entries_that_were_overwritten_while_they_were_read_are_not_lent() {
     let read: Vec<Entry> = (4..=10).map(|index| entry(index, 2)).collect();
     log.append(&[entry(7, 3), entry(8, 3), entry(9, 3), entry(10, 3), entry(11, 3)]);
     log.progress.applied = LogPosition { index: LogIndex(11), term: Term(3) };
-    log.trim(0);
+    log.trim(0, LogIndex(0));
     log.lend(LogIndex(4), read);
     assert_eq!(indexes(&log, 4, 11, u64::MAX).unwrap(), [4, 5, 6]);
 }

@@ -6,6 +6,7 @@
 mod birth;
 mod change;
 mod clock;
+mod deferral;
 mod expiry;
 mod fetch;
 mod freshness;
@@ -42,7 +43,7 @@ pub(crate) use raft_group::{HEARD_WITHIN, Origin, RANK_MAX};
 pub(crate) use replica::{Contact, Replica};
 pub use snapshot::CopyState;
 pub use summary::{GroupSummary, Role};
-pub(crate) use turn::{Rooms, Turn};
+pub(crate) use turn::{Durable, Rooms, Turn};
 pub use verify::Difference;
 
 #[cfg(test)]

@@ -15,13 +15,22 @@ use crate::cluster::ClusterCommand;
 use crate::codec;
 use crate::ids::{COUNTER_MAX, ReplicaId};
 use crate::message::Implausible;
-use crate::partition::EntryPayload;
+use crate::partition::{Command, EntryPayload};
 use crate::snapshot::SnapshotManifest;
 
 /// How far another replica's term may be ahead: more elections than there ever are.
 const TERMS_AHEAD_MAX: u64 = 1 << 32;
 /// The longest change of a configuration: it names a handful of replicas. Protobuf's decoder recurses for what it skips.
 const CHANGE_BYTES_MAX: usize = 2 << 10;
+
+/// What a message brings into the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Contents {
+    /// Only clients' writes to a partition, and truncations.
+    OnlyWrites,
+    /// Something else, or nothing.
+    Other,
+}
 
 /// Whether a message could come from a replica on this node.
 ///
@@ -32,7 +41,7 @@ pub(super) fn check_message(
     is_log_proven: bool,
     from: NodeId,
     message: &Message,
-) -> Result<(), Implausible> {
+) -> Result<Contents, Implausible> {
     let (inner, kind) = (&raft.raw.raft, message.get_msg_type());
     let sender = ReplicaId(message.from);
     if !raft.may_speak_for(from, sender) {
@@ -57,7 +66,7 @@ pub(super) fn check_message(
         MessageType::MsgAppendResponse => {
             let is_ours = inner.state == StateRole::Leader && inner.term == term;
             let is_unsent = !message.reject && index > inner.raft_log.last_index();
-            if is_ours && is_unsent { Err(Implausible::Unsent(index)) } else { Ok(()) }
+            if is_ours && is_unsent { Err(Implausible::Unsent(index)) } else { Ok(Contents::Other) }
         }
         MessageType::MsgSnapshot => {
             let metadata = message.get_snapshot().get_metadata();
@@ -71,7 +80,7 @@ pub(super) fn check_message(
                 return Err(Implausible::Configuration);
             }
             match can_go_on_from(raft, message.get_snapshot()) {
-                true => Ok(()),
+                true => Ok(Contents::Other),
                 false => Err(Implausible::Snapshot),
             }
         }
@@ -84,23 +93,24 @@ pub(super) fn check_message(
         | MessageType::MsgRequestVoteResponse
         | MessageType::MsgRequestPreVote
         | MessageType::MsgRequestPreVoteResponse
-        | MessageType::MsgTimeoutNow => Ok(()),
+        | MessageType::MsgTimeoutNow => Ok(Contents::Other),
         _ => Err(Implausible::Kind(kind)),
     }
 }
 
-fn check_entries(raft: &RaftGroup, message: &Message) -> Result<(), Implausible> {
+fn check_entries(raft: &RaftGroup, message: &Message) -> Result<Contents, Implausible> {
+    let mut all = Contents::OnlyWrites;
     let (mut index, mut term) = (message.index, message.log_term);
     for entry in &message.entries {
         if entry.index != index + 1 || entry.term < term || entry.term > message.term {
             return Err(Implausible::Entries);
         }
-        if !can_apply(raft, entry) {
-            return Err(Implausible::Undecodable(entry.index));
+        if contents(raft, entry).ok_or(Implausible::Undecodable(entry.index))? == Contents::Other {
+            all = Contents::Other;
         }
         (index, term) = (entry.index, entry.term);
     }
-    Ok(())
+    Ok(all)
 }
 
 /// Whether what a snapshot carries is sound, also for the next start, when raft-rs begins with the configuration in it.
@@ -115,11 +125,21 @@ fn can_go_on_from(raft: &RaftGroup, snapshot: &Snapshot) -> bool {
     carried.is_some_and(|it| it.to_conf_state() == *snapshot.get_metadata().get_conf_state())
 }
 
-fn can_apply(raft: &RaftGroup, entry: &Entry) -> bool {
-    match (entry.get_entry_type(), raft.group.partition()) {
+/// What an entry holds; none if it could not be applied.
+fn contents(raft: &RaftGroup, entry: &Entry) -> Option<Contents> {
+    let can_apply = match (entry.get_entry_type(), raft.group.partition()) {
         (EntryType::EntryNormal, _) if entry.data.is_empty() => true,
         (EntryType::EntryNormal, None) => codec::decode::<Vec<ClusterCommand>>(&entry.data).is_ok(),
-        (EntryType::EntryNormal, Some(_)) => EntryPayload::decode_shared(&entry.data).is_ok(),
+        (EntryType::EntryNormal, Some(_)) => {
+            let commands = EntryPayload::decode_shared(&entry.data).ok()?.commands;
+            let is_write =
+                |it: &Command| it.changes_keys() || matches!(it, Command::Truncate { .. });
+            return Some(if commands.iter().all(is_write) {
+                Contents::OnlyWrites
+            } else {
+                Contents::Other
+            });
+        }
         (EntryType::EntryConfChange | EntryType::EntryConfChangeV2, _) => {
             let mut change = ConfChangeV2::default();
             entry.data.len() <= CHANGE_BYTES_MAX
@@ -127,7 +147,8 @@ fn can_apply(raft: &RaftGroup, entry: &Entry) -> bool {
                 && (change.context.is_empty()
                     || codec::decode::<ChangeContext>(&change.context).is_ok())
         }
-    }
+    };
+    can_apply.then_some(Contents::Other)
 }
 
 /// Whether raft-rs can restore a configuration: it ends the process for others.

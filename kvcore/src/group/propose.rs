@@ -291,9 +291,7 @@ impl<R> Proposer<R> {
             return;
         }
         let applied = progress.applied.index;
-        let tracked = raft.raw.raft.prs().iter();
-        let had_by_all = tracked.map(|(_, it)| LogIndex(it.matched)).min().unwrap_or(applied);
-        let mut through = had_by_all.min(applied);
+        let mut through = raft.had_by_all();
         let retained = retained_bytes_max(raft, turn);
         if bytes > retained {
             let entries = raft.log().last().get() - raft.log().record.truncated.index.get();

@@ -300,6 +300,13 @@ impl RaftGroup {
         lacks.saturating_mul(log.progress.log_bytes / entries.max(1)) > BEHIND_BYTES
     }
 
+    /// The last applied entry that no follower lacks, as far as this replica knows.
+    pub fn had_by_all(&self) -> LogIndex {
+        let applied = self.log().progress.applied.index;
+        let tracked = self.is_leader().then(|| self.raw.raft.prs().iter()).into_iter().flatten();
+        tracked.map(|(_, it)| LogIndex(it.matched)).fold(applied, LogIndex::min)
+    }
+
     /// Whether a follower has everything and has acknowledged lately.
     pub fn is_caught_up(&self, replica: ReplicaId) -> bool {
         let last = self.raw.raft.raft_log.last_index();

@@ -77,20 +77,34 @@ impl Written {
         self.end_entry();
     }
 
-    /// Takes all changes to write them.
-    pub fn take(
+    /// Takes all changes to write them. They are sorted, since the store finds a key's place faster after its neighbour's.
+    pub fn take_into(
         &mut self,
+        ops: &mut Vec<WriteOp>,
         partition: PartitionId,
         generation: Generation,
-    ) -> impl Iterator<Item = WriteOp> + '_ {
+    ) {
+        fn key(op: &WriteOp) -> Option<&Bytes> {
+            let (WriteOp::PutRecord { key, .. } | WriteOp::DeleteRecord { key, .. }) = op else {
+                return None;
+            };
+            Some(key)
+        }
         let op = move |generation| {
             move |(key, row): (Bytes, Row)| match row.value {
                 Some(record) => WriteOp::PutRecord { partition, generation, key, record },
                 None => WriteOp::DeleteRecord { partition, generation, key },
             }
         };
-        let system = self.system.drain().map(op(generation.system()));
-        self.records.drain().map(op(generation)).chain(system)
+        for (rows, generation) in
+            [(&mut self.records, generation), (&mut self.system, generation.system())]
+        {
+            if !rows.is_empty() {
+                let start = ops.len();
+                ops.extend(rows.drain().map(op(generation)));
+                ops[start..].sort_unstable_by(|one, other| key(one).cmp(&key(other)));
+            }
+        }
     }
 
     fn rows(&mut self, kind: RowKind) -> &mut Rows {

@@ -1,6 +1,6 @@
 //! What one turn of the core gathers from all groups.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use placement::NodeId;
@@ -41,6 +41,8 @@ pub(crate) struct Turn<'a, R> {
     /// The sync that this turn asks for if anything in it must be durable.
     pub sync: SyncId,
     pub sync_needed: bool,
+    /// The syncs that are complete.
+    pub durable: &'a mut Durable,
     /// The disk has hung for so long that leaders here fall silent, so that others take over even
     /// where a transfer of leadership did not succeed.
     pub muted: bool,
@@ -67,6 +69,25 @@ pub(crate) struct Turn<'a, R> {
     pub view_changes: &'a mut RecentChanges,
     /// Effects that wait until this turn is durable.
     pub after_sync: Vec<Effect<R>>,
+}
+
+/// The last syncs that are complete, each with the time at which that was learnt.
+#[derive(Debug, Default)]
+pub(crate) struct Durable(VecDeque<(SyncId, Time)>);
+
+impl Durable {
+    /// The times only serve to tell clients where a slow write has waited.
+    const KEPT: usize = 64;
+
+    pub fn note(&mut self, sync: SyncId, now: Time) {
+        self.0.truncate(Self::KEPT - 1);
+        self.0.push_front((sync, now));
+    }
+
+    /// When a sync was complete; none while it is under way.
+    pub fn since(&self, sync: SyncId) -> Option<Time> {
+        self.0.iter().take_while(|(complete, _)| *complete >= sync).last().map(|(_, at)| *at)
+    }
 }
 
 /// Room on the disks of the cluster, as this node knows it. Cheap to clone.

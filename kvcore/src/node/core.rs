@@ -7,20 +7,25 @@ use placement::NodeId;
 
 use super::control::Control;
 use super::disk::DiskWatch;
-use super::dispatch::Parts;
 use super::election_timeout::ElectionTimeout;
+use super::gauges::Gauges;
 use super::host::{Host, Scope};
+use super::parts::{Parts, Seat};
+use super::post::{Hub, Spoke};
 use super::shard::Shard;
 use crate::clocks::{Clocks, ClusterClock};
 use crate::cluster::{ClusterState, RecentChanges};
 use crate::event::{Effect, Event};
 use crate::faults::Faults;
 use crate::flow::Flow;
-use crate::group::{CopyState, GroupSummary, Heartbeats, LearnerMail, Origin, Replica, Turn};
-use crate::identity::Provenance;
+use crate::group::{
+    CopyState, Durable, GroupSummary, Heartbeats, LearnerMail, Origin, Replica, Turn,
+};
+use crate::identity::{Incarnation, Provenance};
 use crate::ids::{GroupId, ReplicaId};
 use crate::report::Vitals;
 use crate::settings::{ELECTION_TIMEOUT, Settings};
+use crate::shards::{ShardId, Shards};
 use crate::storage::{Boot, Store, StoreError, WriteBatch};
 use crate::time::Time;
 
@@ -49,11 +54,12 @@ pub struct CoreConfig {
     pub logger: Option<slog::Logger>,
 }
 
-/// The core of one node. `R` is the shell's handle for an answer.
+/// The core of one node, or of one of its shards. `R` is the shell's handle for an answer.
 pub struct Core<R> {
     parts: Parts<R>,
     settings: Settings,
     faults: Faults,
+    incarnation: Incarnation,
     last_turn: Time,
     next_tick: Time,
     /// How much of the next Raft tick has passed.
@@ -64,6 +70,7 @@ pub struct Core<R> {
     /// What each turn borrows for the replicas of both parts.
     clocks: Clocks,
     flow: Flow,
+    durable: Durable,
     learner_mail: LearnerMail,
     view_changes: RecentChanges,
     warm_entries: u32,
@@ -71,23 +78,59 @@ pub struct Core<R> {
 }
 
 impl<R> Core<R> {
-    /// A core from what is on disk. The effects tell the shell of the replicas and the view found.
-    pub fn boot(config: CoreConfig, mut boot: Boot, effects: &mut Vec<Effect<R>>) -> Self {
+    /// The core of a node with one shard, from what is on disk. The effects tell the shell of the replicas and the view
+    /// found.
+    pub fn boot(config: CoreConfig, boot: Boot, effects: &mut Vec<Effect<R>>) -> Self {
+        Self::boot_shards(&config, Shards::ONE, boot, effects).remove(0)
+    }
+
+    /// A core for each shard of a node. They make their turns independently, on the events that [`Shards::route`] gives
+    /// them, and write to one store with one log.
+    pub fn boot_shards(
+        config: &CoreConfig,
+        shards: Shards,
+        mut boot: Boot,
+        effects: &mut Vec<Effect<R>>,
+    ) -> Vec<Self> {
+        let start = |(shard, gauges)| {
+            Self::boot_shard(config.clone(), (shard, shards, gauges), &mut boot, effects)
+        };
+        let cores = Gauges::of_all(shards).map(start).collect();
+        effects.extend(boot.view.map(Effect::ViewChanged));
+        cores
+    }
+
+    fn boot_shard(
+        config: CoreConfig,
+        (shard, shards, gauges): (ShardId, Shards, Gauges),
+        boot: &mut Boot,
+        effects: &mut Vec<Effect<R>>,
+    ) -> Self {
         let CoreConfig { node, provenance, mut settings, faults, now, unix_ms, clock, logger } =
             config;
         settings.election_timeout = boot.election_timeout.unwrap_or(ELECTION_TIMEOUT);
+        settings.turn_bytes_max = shards.share(settings.turn_bytes_max);
+        settings.prefetch_bytes_max = shards.share(settings.prefetch_bytes_max);
         clock.set(unix_ms, now);
         #[cfg(feature = "faults")]
         std::hint::black_box(crate::faults::MARK);
         let logger = logger.unwrap_or_else(|| slog::Logger::root(slog::Discard, slog::o!()));
         let origin = Origin { now, settings: &settings, logger: &logger };
-        let [group0, partitions] = [Scope::Group0, Scope::Partitions]
-            .map(|scope| Host::boot((node, scope), &mut boot, (&origin, faults), effects));
-        effects.extend(boot.view.map(Effect::ViewChanged));
-        let (control, shard) =
-            (Control::new(group0, provenance, clock, now), Shard::new(partitions));
+        let mut host =
+            |shard| Host::boot((node, Scope { shard, shards }), boot, (&origin, faults), effects);
+        let incarnation = provenance.incarnation;
+        let seat = match shard {
+            0 => Seat::Beside(
+                Box::new(Control::new(host(None), provenance, clock, now)),
+                Hub::new(shards),
+            ),
+            _ => Seat::Apart(Spoke::new(clock, provenance.admitted)),
+        };
+        let disk = DiskWatch::new(shard, shards, gauges.clone());
+        let shard = Shard::new(host(Some(shard)), gauges.clone());
         Self {
-            parts: Parts { control, shard, disk: DiskWatch::new(), group0_answer: None },
+            parts: Parts { seat, shard, disk, gauges, group0_answer: None },
+            incarnation,
             next_tick: now + settings.tick,
             raft_tick_passed: Duration::ZERO,
             pulse_ticks: 0,
@@ -97,6 +140,7 @@ impl<R> Core<R> {
             last_turn: now,
             clocks: Clocks::new(unix_ms, now),
             flow: Flow::default(),
+            durable: Durable::default(),
             learner_mail: LearnerMail::default(),
             view_changes: RecentChanges::default(),
             warm_entries: 0,
@@ -107,11 +151,13 @@ impl<R> Core<R> {
     /// When [`Core::turn`] wants to be called even if nothing happens.
     #[must_use]
     pub fn next_wake(&self) -> Time {
-        let hosts = self.parts.hosts();
-        if hosts.iter().any(|host| host.is_dirty()) {
+        if matches!(&self.parts.seat, Seat::Apart(spoke) if spoke.is_paused()) {
+            return self.last_turn + self.settings.tick;
+        }
+        if self.parts.hosts().any(Host::is_dirty) {
             return self.last_turn;
         }
-        if hosts.iter().any(|host| host.is_transferring()) {
+        if self.parts.hosts().any(Host::is_transferring) {
             // A transfer is given up after less than a tick.
             return self.next_tick.min(self.last_turn + self.settings.transfer_patience);
         }
@@ -133,13 +179,13 @@ impl<R> Core<R> {
     /// How many replicas here are awake, group 0's among them.
     #[must_use]
     pub fn awake(&self) -> usize {
-        self.parts.hosts().iter().map(|host| host.replicas.awake().count()).sum()
+        self.parts.hosts().map(|host| host.replicas.awake().count()).sum()
     }
 
     /// How the copy to a replica stands; none if it needs none, or if its group is not led here.
     #[must_use]
     pub fn copy_of(&self, group: GroupId, replica: ReplicaId) -> Option<CopyState> {
-        let leader = self.parts.hosts().into_iter().find_map(|host| host.replicas.get(group))?;
+        let leader = self.parts.hosts().find_map(|host| host.replicas.get(group))?;
         leader.transfers.to(&leader.raft, replica)
     }
 
@@ -157,10 +203,10 @@ impl<R> Core<R> {
         self.replicas().flat_map(of).collect()
     }
 
-    /// What this node has measured of its disk, its links and its clock.
+    /// What this node has measured of its disk, its links and its clock. Only this shard's replicas are counted.
     #[must_use]
     pub fn vitals(&self, now: Time) -> Vitals {
-        let host = &self.parts.control.host;
+        let host = &self.parts.shard.host;
         let down = self.view().map(|view| view.down_or_lost()).unwrap_or_default();
         Vitals {
             sync: self.parts.disk.typical(now),
@@ -174,22 +220,24 @@ impl<R> Core<R> {
     /// The view in force.
     #[must_use]
     pub fn view(&self) -> Option<&Arc<ClusterState>> {
-        self.parts.control.host.view.as_ref()
+        self.parts.shard.host.view.as_ref()
     }
 
     /// What time it is for group 0, in unix milliseconds.
     #[cfg(test)]
     pub(super) fn cluster_ms(&self, now: Time) -> u64 {
-        self.parts.control.cluster_ms(&self.clocks, now)
+        self.parts.control().unwrap().cluster_ms(&self.clocks, now)
     }
 
     fn replicas(&self) -> impl Iterator<Item = &Replica<R>> {
-        self.parts.hosts().into_iter().flat_map(|host| host.replicas.iter())
+        self.parts.hosts().flat_map(|host| host.replicas.iter())
     }
 
     /// Makes one turn, in this order: handle the events, drive the groups they touched, write one
     /// batch, and leave effects that are to be carried out in order. Only a sync that the effects
     /// ask for makes the batch durable, and what depends on it is held until then.
+    ///
+    /// A shard that is paused leaves the events where they are. They belong at the start of those of its next turn.
     ///
     /// # Errors
     /// The store's error: the node must stop.
@@ -201,13 +249,23 @@ impl<R> Core<R> {
         effects: &mut Vec<Effect<R>>,
     ) -> Result<(), StoreError> {
         let elapsed = now.since(std::mem::replace(&mut self.last_turn, now));
-        if self.parts.control.is_fenced() {
+        if let Seat::Apart(spoke) = &self.parts.seat
+            && spoke.is_paused()
+            && !spoke.is_fenced
+        {
+            if !events.iter().any(|event| spoke.is_resumed_by(event)) {
+                return Ok(());
+            }
+            // The control's decision comes before all that has waited for it.
+            events.sort_by_key(|event| !matches!(event, Event::Fence | Event::Mail { .. }));
+        }
+        if self.parts.is_fenced() {
             events.clear();
         } else {
             self.work((now, elapsed), events, store, effects)?;
         }
-        if self.parts.control.is_fenced() {
-            self.parts.hosts_mut().into_iter().for_each(Host::fall_silent);
+        if self.parts.is_fenced() {
+            self.parts.hosts_mut().for_each(Host::fall_silent);
             self.next_tick = now + self.settings.tick;
         }
         Ok(())
@@ -222,7 +280,7 @@ impl<R> Core<R> {
     ) -> Result<(), StoreError> {
         let Self { parts, settings, .. } = self;
         let mut batch = WriteBatch { ops: Vec::with_capacity(events.len() * OPS_PER_EVENT) };
-        let replicas: usize = parts.hosts().iter().map(|host| host.replicas.count()).sum();
+        let replicas: usize = parts.hosts().map(|host| host.replicas.count()).sum();
         let mut turn = Turn {
             now,
             settings,
@@ -235,11 +293,12 @@ impl<R> Core<R> {
             heartbeats: Heartbeats::default(),
             sync: parts.disk.next_sync(),
             sync_needed: false,
-            level: parts.control.host.level(),
-            incarnation: parts.control.incarnation(),
+            durable: &mut self.durable,
+            level: parts.shard.host.level(),
+            incarnation: self.incarnation,
             clocks: &mut self.clocks,
-            view: parts.control.host.view.clone(),
-            rooms: parts.control.host.peers.rooms.clone(),
+            view: parts.shard.host.view.clone(),
+            rooms: parts.shard.host.peers.rooms.clone(),
             flow: &mut self.flow,
             warm_entries: &mut self.warm_entries,
             view_changes: &mut self.view_changes,
@@ -252,11 +311,11 @@ impl<R> Core<R> {
 
         // 1. Handle what happened.
         for event in events.drain(..) {
-            if !parts.control.is_fenced() {
+            if !parts.is_fenced() {
                 parts.handle(event, &mut turn);
             }
         }
-        if !parts.control.is_fenced() {
+        if !parts.is_fenced() {
             // Ticks come once each, at least a tick apart: after a stall the missed ones are not made up.
             if now >= self.next_tick {
                 let missed = now.since(self.next_tick).as_nanos() / settings.tick.as_nanos();
@@ -271,40 +330,63 @@ impl<R> Core<R> {
                     turn.is_pulse = self.pulse_ticks == 0;
                 }
                 parts.tick(u128::from(rest.is_some()) + burst, &mut turn);
-                let host = &parts.control.host;
+                let host = &parts.shard.host;
                 if host.peers.stalled(now).any(|node| node != host.node) {
                     self.election_timeout.note_stalls(parts.disk.typical(now), &turn);
                 }
             } else {
-                parts
-                    .hosts_mut()
-                    .into_iter()
-                    .for_each(|host| host.end_overdue_transfers(&mut turn));
+                parts.hosts_mut().for_each(|host| host.end_overdue_transfers(&mut turn));
             }
         }
 
         // 2. Drive the groups that were touched.
         for _ in 0..DRIVE_ROUNDS_MAX {
-            parts.control.host.drive(&mut turn, store)?;
-            parts.shard.host.drive(&mut turn, store)?;
+            for host in parts.hosts_mut() {
+                host.drive(&mut turn, store)?;
+            }
         }
         self.busy_turns += u64::from(parts.after_drive(&mut turn));
 
         // 3. Write the batch; ask for the sync that makes it durable if something rests on it.
-        parts.hosts_mut().into_iter().for_each(|host| host.end_turn(&mut turn));
-        let view = parts.control.host.view.as_ref();
-        let wanted = view.map_or(ELECTION_TIMEOUT, |view| view.settings.election_timeout());
-        let timeout = self.election_timeout.follow(wanted, elapsed, &parts.disk, &mut turn);
+        parts.hosts_mut().for_each(|host| host.end_turn(&mut turn));
+        let timeout = follow_timeout(parts, &mut self.election_timeout, elapsed, &mut turn);
         let Turn { sync, sync_needed, after_sync, .. } = turn;
         settings.election_timeout = timeout;
         write(batch, self.faults, store)?;
-        let mut waiting = Vec::new();
-        parts.hosts_mut().into_iter().for_each(|host| host.written(sync, &mut waiting));
         if sync_needed || !after_sync.is_empty() {
-            parts.disk.requested(sync, now, waiting, after_sync);
+            parts.disk.requested(sync, now, after_sync);
             effects.push(Effect::Sync { sync });
         }
+        parts.written();
         Ok(())
+    }
+}
+
+/// Returns the election timeout of the next turn. The control decides it, and sends it with its news.
+fn follow_timeout<R>(
+    parts: &mut Parts<R>,
+    recorded: &mut ElectionTimeout,
+    elapsed: Duration,
+    turn: &mut Turn<'_, R>,
+) -> Duration {
+    let current = turn.settings.election_timeout;
+    match &mut parts.seat {
+        Seat::Beside(control, hub) => {
+            let view = control.host.view.as_ref();
+            let wanted = view.map_or(ELECTION_TIMEOUT, |view| view.settings.election_timeout());
+            let timeout = recorded.follow(wanted, elapsed, (&parts.disk, &parts.gauges), turn);
+            // Shards that are paused stay so if the node is fenced.
+            if !control.is_fenced() {
+                hub.send(timeout, turn);
+            }
+            timeout
+        }
+        Seat::Apart(spoke) => {
+            let Some((timeout, as_of)) = spoke.timeout.take() else { return current };
+            let promised_until = if timeout < current { turn.now + current } else { Time::ZERO };
+            parts.gauges.show_timeout(as_of, promised_until);
+            timeout
+        }
     }
 }
 

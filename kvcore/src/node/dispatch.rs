@@ -1,110 +1,26 @@
-//! Routes each event and each peer's message to the control or the shard, and carries what those tell each other.
+//! Routes each event and each peer's message to the control or the shard.
 
 use placement::NodeId;
 
-use super::control::Control;
-use super::disk::DiskWatch;
-use super::host::Host;
-use super::link::Change;
-use super::shard::Shard;
+use super::parts::{Parts, Seat};
 use crate::configuration::Member;
 use crate::event::{Effect, Event, Refusal, Reply};
 use crate::group::{Replica, Turn, Work};
 use crate::ids::{GroupId, SyncId};
+use crate::mail::Change;
 use crate::message::{CopyFailure, GroupHeartbeat, PeerMessage};
 use crate::time::Time;
 
-/// The parts of a core.
-pub(super) struct Parts<R> {
-    pub control: Control<R>,
-    pub shard: Shard<R>,
-    pub disk: DiskWatch<R>,
-    /// The response to group 0's heartbeat, until the next pulse.
-    pub group0_answer: Option<Effect<R>>,
-}
-
 impl<R> Parts<R> {
-    /// The hosts, in the order of their groups.
-    pub fn hosts(&self) -> [&Host<R>; 2] {
-        [&self.control.host, &self.shard.host]
-    }
-
-    pub fn hosts_mut(&mut self) -> [&mut Host<R>; 2] {
-        [&mut self.control.host, &mut self.shard.host]
-    }
-
-    fn host(&mut self, group: GroupId) -> &mut Host<R> {
-        if group == GroupId::CLUSTER { &mut self.control.host } else { &mut self.shard.host }
-    }
-
     fn touch(&mut self, group: GroupId) -> Option<&mut Replica<R>> {
         self.host(group).touch(group)
-    }
-
-    /// Delivers the control's events to the shard and the shard's effects to the control, until there are none.
-    fn exchange(&mut self, turn: &mut Turn<'_, R>) {
-        while let Some(event) = self.control.next_for_shard() {
-            if let Some(effect) = self.shard.handle(event, turn) {
-                self.control.handle(effect, turn);
-            }
-        }
-    }
-
-    /// Advances the replicas by so many Raft ticks, and does the periodic work.
-    pub fn tick(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
-        let stall = turn.settings.scaled(turn.settings.disk_stall);
-        turn.is_disk_stalled = self.disk.waiting(turn.now) >= stall;
-        turn.is_disk_slow = turn.is_disk_stalled && self.disk.typical(turn.now) >= stall / 4;
-        turn.effects.extend(self.group0_answer.take_if(|_| turn.is_pulse));
-        self.control.host.tick_replicas(ticks, turn);
-        let backlog = self.shard.tick_replicas(ticks, turn);
-        self.control.handle(backlog, turn);
-        self.control.begin_tick(turn);
-        self.exchange(turn);
-        self.control.end_tick(turn);
-        self.exchange(turn);
-    }
-
-    /// What follows from the groups' turns for the node. Returns whether any group was driven.
-    pub fn after_drive(&mut self, turn: &mut Turn<'_, R>) -> bool {
-        let has_group0_moved = self.control.host.after_drive(turn);
-        let have_partitions_moved = self.shard.host.after_drive(turn);
-        if has_group0_moved {
-            self.control.cluster_moved(turn);
-            self.exchange(turn);
-        }
-        self.leave_out_barred(turn.effects);
-        has_group0_moved || have_partitions_moved
-    }
-
-    /// A node that was given up and runs all the same has no part in any group, and so never applies its own
-    /// removal: its data stays as it was.
-    fn leave_out_barred(&self, effects: &mut Vec<Effect<R>>) {
-        if self
-            .control
-            .host
-            .view
-            .as_ref()
-            .is_some_and(|view| view.departed.values().any(|it| it.is_lost))
-        {
-            effects.retain(|effect| match effect {
-                Effect::Send {
-                    to,
-                    message:
-                        PeerMessage::Raft { .. }
-                        | PeerMessage::GroupHeartbeats { .. }
-                        | PeerMessage::SleepHeartbeat(_),
-                } => !self.control.host.is_barred(*to),
-                _ => true,
-            });
-        }
     }
 
     pub fn handle(&mut self, event: Event<R>, turn: &mut Turn<'_, R>) {
         match event {
             Event::Peer { from, messages } => {
                 for message in messages {
-                    if !self.control.is_fenced() {
+                    if !self.is_fenced() {
                         self.peer_message(from, message, turn);
                         self.exchange(turn);
                     }
@@ -114,17 +30,15 @@ impl<R> Parts<R> {
                 let work = Work::Partition(command);
                 self.submit(GroupId::of_partition(partition), work, reply, turn);
             }
-            Event::Cluster { mut command, reply } => {
-                command.stamp(self.control.cluster_ms(turn.clocks, turn.now));
-                self.submit(GroupId::CLUSTER, Work::Cluster(command), reply, turn);
-            }
             Event::Read { partition, reply } => {
                 match self.touch(GroupId::of_partition(partition)) {
                     Some(replica) => replica.reads.submit(&replica.raft, reply, turn),
                     None => turn.reply(reply, Reply::Refused(Refusal::NoReplica)),
                 }
             }
-            Event::ConfirmSleeping { reply } => self.shard.host.confirm_sleeping(reply, turn),
+            Event::ConfirmSleeping { shard: _, reply } => {
+                self.shard.host.confirm_sleeping(reply, turn)
+            }
             Event::RenewLease { partition } => {
                 if let Some(replica) = self.touch(GroupId::of_partition(partition)) {
                     replica.renew_lease();
@@ -171,7 +85,7 @@ impl<R> Parts<R> {
                 }
             }
             Event::RetryCopies => {
-                self.hosts_mut().into_iter().for_each(|host| host.retry_transfers(turn.now));
+                self.hosts_mut().for_each(|host| host.retry_transfers(turn.now));
             }
             Event::DigestComputed { group, index, digest } => {
                 if let Some(replica) = self.touch(group) {
@@ -189,12 +103,10 @@ impl<R> Parts<R> {
                     replica.expiry.found(&replica.raft, &mut replica.proposer, due, next_ms, turn);
                 }
             }
-            Event::AdoptView(state) => self.control.offer_view(state, turn),
             Event::PeerAdmitted { node, incarnation } => {
-                self.control.peer_admitted(node, incarnation, turn)
+                self.peer_admitted(node, incarnation, turn)
             }
-            Event::Fence => self.control.fenced_by_shell(),
-            Event::RecoverGroup0 { gone, reply } => self.control.recover_group0(&gone, reply, turn),
+            Event::Fence => self.fence(),
             Event::TransferLeadership { group, to, reply } => match self.touch(group) {
                 Some(replica) => {
                     let member =
@@ -208,8 +120,6 @@ impl<R> Parts<R> {
                 }
                 None => turn.reply(reply, Reply::Refused(Refusal::NoReplica)),
             },
-            Event::HandOver => self.control.announce(Change::HandOver, turn),
-            Event::Misrouted { per_mille } => self.control.misrouted_per_mille = per_mille,
             Event::DataUnreadable { group, reason } => {
                 if let Some(replica) = self.touch(group) {
                     replica.data_unreadable(reason, turn);
@@ -222,15 +132,34 @@ impl<R> Parts<R> {
                 Some(replica) if group != GroupId::CLUSTER => replica.replace_data(turn),
                 Some(_) | None => {}
             },
-            Event::WallClock { unix_ms } => self.control.read_clock(unix_ms, turn),
-            Event::DiskRoom(room) => {
-                self.control.announce(Change::DiskRoom(room), turn);
-                turn.rooms = self.control.host.peers.rooms.clone();
-            }
-            Event::StorePressure(pressure) => turn.flow.store = pressure,
-            Event::Hold(hold) => self.control.announce(Change::Hold(hold), turn),
+            Event::Mail { shard: _, mail } => self.mail(mail, turn),
+            event => self.control_event(event, turn),
         }
         self.exchange(turn);
+    }
+
+    fn control_event(&mut self, event: Event<R>, turn: &mut Turn<'_, R>) {
+        let Seat::Beside(control, hub) = &mut self.seat else {
+            unreachable!("events for the control go to the first shard");
+        };
+        match event {
+            Event::Cluster { mut command, reply } => {
+                command.stamp(control.cluster_ms(turn.clocks, turn.now));
+                self.submit(GroupId::CLUSTER, Work::Cluster(command), reply, turn);
+            }
+            Event::AdoptView(state) => control.offer_view(state, turn),
+            Event::RecoverGroup0 { gone, reply } => control.recover_group0(&gone, reply, turn),
+            Event::HandOver => control.announce(Change::HandOver, turn),
+            Event::Misrouted { per_mille } => control.misrouted_per_mille = per_mille,
+            Event::WallClock { unix_ms } => hub.is_due |= control.read_clock(unix_ms, turn),
+            Event::DiskRoom(room) => {
+                control.announce(Change::DiskRoom(room), turn);
+                turn.rooms = control.host.peers.rooms.clone();
+            }
+            Event::StorePressure(pressure) => turn.flow.store = pressure,
+            Event::Hold(hold) => control.announce(Change::Hold(hold), turn),
+            _ => unreachable!("the other events are for the shard"),
+        }
     }
 
     fn submit(&mut self, group: GroupId, work: Work, reply: R, turn: &mut Turn<'_, R>) {
@@ -243,22 +172,19 @@ impl<R> Parts<R> {
     fn peer_message(&mut self, from: NodeId, message: PeerMessage, turn: &mut Turn<'_, R>) {
         match message {
             PeerMessage::Raft { group, message } => {
-                // A message for a replica that is not here creates nothing.
-                if self.control.host.may_speak(from)
-                    && let Some(replica) = self.touch(group)
-                {
-                    replica.step(from, message, turn);
+                if self.shard.host.may_speak(from) {
+                    self.host(group).step(group, from, message, turn);
                 }
             }
             PeerMessage::OutlineRequest { group, from: replica } => {
-                if self.control.host.may_speak(from)
+                if self.shard.host.may_speak(from)
                     && let Some(leader) = self.host(group).replicas.get_mut(group)
                 {
                     leader.outline_requested(from, replica, turn);
                 }
             }
             PeerMessage::Outline { group, from: leader, to, outline } => {
-                if self.control.host.may_speak(from)
+                if self.shard.host.may_speak(from)
                     && let Some(replica) = self.touch(group)
                     && replica.raft.id == to
                     && replica.raft.may_speak_for(from, leader)
@@ -266,12 +192,11 @@ impl<R> Parts<R> {
                     replica.compare_logs(Member { replica: leader, node: from }, &outline, turn);
                 }
             }
-            PeerMessage::Heartbeat(heartbeat) => self.control.heartbeat(from, heartbeat, turn),
             PeerMessage::GroupHeartbeats { sent, heartbeats } => {
                 self.group_heartbeats(from, sent, heartbeats, turn);
             }
             PeerMessage::GroupHeartbeatAnswers { sent, answers } => {
-                if self.control.host.may_speak(from) {
+                if self.shard.host.may_speak(from) {
                     for answer in answers {
                         self.host(answer.group).group_heartbeat_answer(from, (answer, sent), turn);
                     }
@@ -281,14 +206,11 @@ impl<R> Parts<R> {
             PeerMessage::SleepResponse(response) => {
                 self.shard.host.sleep_response(from, response, turn);
             }
-            PeerMessage::View(state) => {
-                self.control.view_arrived(from, state, Vec::new(), turn);
-            }
-            PeerMessage::ViewChanges { changes, checksum } => {
-                self.control.follow_changes(from, changes, checksum, turn);
-            }
-            PeerMessage::ViewRequest { known } => self.control.view_requested(from, known, turn),
-            PeerMessage::Report(reports) => self.control.note_reports(reports, turn.now),
+            PeerMessage::Heartbeat(_)
+            | PeerMessage::View(_)
+            | PeerMessage::ViewChanges { .. }
+            | PeerMessage::ViewRequest { .. }
+            | PeerMessage::Report(_) => self.control_message(from, message, turn),
             PeerMessage::Digest { group, replica, index, digest } => {
                 if let Some(it) = self.touch(group) {
                     it.verifier.digest_arrived(
@@ -323,6 +245,22 @@ impl<R> Parts<R> {
         }
     }
 
+    fn control_message(&mut self, from: NodeId, message: PeerMessage, turn: &mut Turn<'_, R>) {
+        let Seat::Beside(control, _) = &mut self.seat else {
+            unreachable!("messages for the control go to the first shard");
+        };
+        match message {
+            PeerMessage::Heartbeat(heartbeat) => control.heartbeat(from, heartbeat, turn),
+            PeerMessage::View(state) => control.view_arrived(from, state, Vec::new(), turn),
+            PeerMessage::ViewChanges { changes, checksum } => {
+                control.follow_changes(from, changes, checksum, turn);
+            }
+            PeerMessage::ViewRequest { known } => control.view_requested(from, known, turn),
+            PeerMessage::Report(reports) => control.note_reports(reports, turn.now),
+            _ => unreachable!("the other messages are for a group"),
+        }
+    }
+
     /// Heartbeats of groups at rest that another node leads.
     fn group_heartbeats(
         &mut self,
@@ -331,7 +269,7 @@ impl<R> Parts<R> {
         heartbeats: Vec<GroupHeartbeat>,
         turn: &mut Turn<'_, R>,
     ) {
-        if !self.control.host.may_speak(from) {
+        if !self.shard.host.may_speak(from) {
             return;
         }
         let mut answers = Vec::with_capacity(heartbeats.len());
@@ -358,10 +296,11 @@ impl<R> Parts<R> {
 
     fn synced(&mut self, sync: SyncId, turn: &mut Turn<'_, R>) {
         let completed = self.disk.completed(sync, turn.now);
+        turn.durable.note(sync, turn.now);
         turn.effects.extend(completed.effects);
         for group in completed.groups {
             if let Some(replica) = self.touch(group) {
-                replica.synced(sync, turn);
+                replica.catch_up_on_syncs(turn);
             }
         }
     }

@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use super::disk::DiskWatch;
+use super::gauges::Gauges;
 use crate::group::Turn;
 use crate::ids::SyncId;
 use crate::level::Level;
@@ -30,6 +31,7 @@ pub(super) struct ElectionTimeout {
     sync: Option<SyncId>,
     /// When the promises end that were made before the timeout was last lowered.
     promised_until: Time,
+    lowered_at: Time,
     /// The timeout that slow disks need, and until when it is used.
     raised: (Duration, Time),
 }
@@ -41,6 +43,7 @@ impl ElectionTimeout {
             recorded,
             sync: None,
             promised_until: Time::ZERO,
+            lowered_at: Time::ZERO,
             raised: (Duration::ZERO, Time::ZERO),
         }
     }
@@ -61,7 +64,7 @@ impl ElectionTimeout {
         &mut self,
         wanted: Duration,
         elapsed: Duration,
-        disk: &DiskWatch<R>,
+        (disk, gauges): (&DiskWatch<R>, &Gauges),
         turn: &mut Turn<'_, R>,
     ) -> Duration {
         let current = turn.settings.election_timeout;
@@ -69,11 +72,14 @@ impl ElectionTimeout {
         self.sync.take_if(|sync| disk.is_complete(*sync));
         if wanted < current {
             self.promised_until = self.promised_until.max(turn.now + current);
+            self.lowered_at = turn.now;
         }
+        let promised_until =
+            || self.promised_until.max(gauges.promised_apart_until(self.lowered_at));
         if wanted > self.recorded {
             self.record(wanted, turn);
             self.sync = Some(turn.sync);
-        } else if wanted < self.recorded && self.promised_until <= turn.now + wanted {
+        } else if wanted < self.recorded && promised_until() <= turn.now + wanted {
             self.record(wanted, turn);
         }
         wanted.min(if self.sync.is_some() { current } else { current + elapsed })

@@ -1,3 +1,4 @@
+mod deferral;
 mod durable;
 mod expiry;
 mod flow;

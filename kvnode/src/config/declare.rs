@@ -4,8 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvcore::Settings;
 use kvcore::partition::Limits;
+use kvcore::{Settings, Shards};
 use kvredis::multi::CrossTag;
 use placement::{NodeName, Weight, Zone};
 use storage::StorageSettings;
@@ -179,8 +179,8 @@ settings! {
     /// Audit log file. Requests to the admin API are appended as JSON lines.
     audit_file: Option<PathBuf> = None;
 
-    /// Number of nodes that share this machine or container. Divides the memory and CPUs from which memory_bytes and
-    /// background_jobs get their defaults.
+    /// Number of nodes that share this machine or container. Divides the memory and CPUs from which memory_bytes,
+    /// background_jobs and shards get their defaults.
     nodes_per_machine: usize = 1;
     /// Memory budget from which caches and buffers are sized, including the page cache; not a hard limit. It defaults
     /// to the physical memory or the cgroup limit, divided by nodes_per_machine, and is at least 128MiB.
@@ -247,6 +247,9 @@ settings! {
     /// Maximum rate at which RocksDB flushes and compactions write, such as `64MiB`; 0 means no limit.
     compaction_bytes_per_second: ByteSize = ByteSize::of(0);
 
+    /// Number of threads that replicate and apply writes, up to 64. Each has a share of the partitions. It defaults to a
+    /// quarter of the node's CPUs, from 1 to 16, and may differ between nodes and between restarts.
+    shards: u16 = sizing::shards(machine, nodes_per_machine);
     /// Number of network threads, up to 1024; 0 means one per CPU.
     worker_threads: usize = 0;
     /// Log format: text or json.
@@ -321,6 +324,9 @@ impl Config {
         }
         if self.log_retain_bytes_max < self.log_truncate_bytes {
             return rule("log_retain_bytes_max must be at least log_truncate_bytes");
+        }
+        if usize::from(self.shards) > Shards::MAX.get() {
+            return rule("shards must be at most 64");
         }
         if self.worker_threads > WORKER_THREADS_MAX {
             return rule("worker_threads must be at most 1024");
@@ -397,6 +403,12 @@ impl Config {
             reads_per_group_max: self.reads_per_group_max,
             ..Settings::default()
         }
+    }
+
+    /// The number of the core's shards.
+    #[must_use]
+    pub fn core_shards(&self) -> Shards {
+        u8::try_from(self.shards).ok().and_then(|it| it.try_into().ok()).unwrap_or_default()
     }
 
     /// The settings of the store.

@@ -46,6 +46,11 @@ pub(super) fn background_jobs(machine: &Machine, nodes: usize) -> u16 {
     u16::try_from(jobs).expect("it is at most 16")
 }
 
+/// A quarter of the node's CPUs: under a load of writes, network threads and compactions need the rest.
+pub(super) fn shards(machine: &Machine, nodes: usize) -> u16 {
+    u16::try_from((machine.cpus / nodes.max(1) / 4).clamp(1, 16)).expect("it is at most 16")
+}
+
 /// Half of the descriptors that clients cannot take; the other half is for peers, snapshots and logs. Under a low limit
 /// the store still gets a quarter.
 pub(super) fn open_files(machine: &Machine, connections_max: usize) -> u16 {

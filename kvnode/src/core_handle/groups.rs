@@ -1,10 +1,10 @@
 //! What the node knows of each group, for readers outside the core: the local gate and the leader.
 //!
-//! The core's thread is the only writer. It changes its own copy while it carries out the effects
-//! of a turn and publishes the whole table once, if anything changed.
+//! The core's threads are the only writers. They change a copy while they carry out the effects of a turn, and publish
+//! the whole table once, if anything changed.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use arc_swap::{ArcSwap, Guard};
 use kvcore::GroupId;
@@ -151,10 +151,10 @@ impl GroupTable {
     }
 }
 
-/// The core thread's side of the table.
-#[derive(Debug)]
+/// A core thread's side of the table. Each has a clone.
+#[derive(Clone, Debug)]
 pub(crate) struct GroupWriter {
-    groups: Groups,
+    groups: Arc<Mutex<Groups>>,
     changed: bool,
     table: GroupTable,
 }
@@ -162,30 +162,36 @@ pub(crate) struct GroupWriter {
 impl GroupWriter {
     /// The writer of an empty table.
     pub(crate) fn new(table: GroupTable) -> Self {
-        Self { groups: Groups::default(), changed: false, table }
+        Self { groups: Arc::default(), changed: false, table }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Groups> {
+        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn change(&mut self, group: GroupId, change: impl FnOnce(&mut Group)) {
+        change(self.lock().entry(group));
+        self.changed = true;
     }
 
     pub(crate) fn replica_created(&mut self, group: GroupId, gate: Arc<ReadGate>) {
-        self.groups.entry(group).replica = Some(LocalReplica::new(gate));
-        self.changed = true;
+        self.change(group, |entry| entry.replica = Some(LocalReplica::new(gate)));
     }
 
     pub(crate) fn replica_removed(&mut self, group: GroupId) {
-        *self.groups.entry(group) = Group::default();
-        self.changed = true;
+        self.change(group, |entry| *entry = Group::default());
     }
 
     pub(crate) fn leader_changed(&mut self, group: GroupId, leader: Option<NodeId>, here: bool) {
-        let entry = self.groups.entry(group);
-        entry.leader = leader;
-        entry.leads_here = here;
-        self.changed = true;
+        self.change(group, |entry| (entry.leader, entry.leads_here) = (leader, here));
     }
 
     /// Shows the table to readers, if it changed.
     pub(crate) fn publish(&mut self) {
         if std::mem::take(&mut self.changed) {
-            self.table.current.store(Arc::new(self.groups.clone()));
+            // Under the lock, so that no older table replaces a newer one.
+            let groups = self.lock();
+            self.table.current.store(Arc::new(groups.clone()));
         }
     }
 }

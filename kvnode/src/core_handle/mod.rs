@@ -1,21 +1,24 @@
-//! The way into the core: one bounded queue.
+//! The way into the core: one bounded queue for each shard.
 //!
 //! Clients' requests are refused while the queue is half full, so that the other half is left to
 //! what keeps groups alive: messages of peers, completed syncs, fetched entries.
 
 mod budget;
 pub mod groups;
+mod inbox;
 mod reply;
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, TrySendError, bounded};
+use futures_util::future::join_all;
 use kvcore::cluster::ClusterCommand;
 use kvcore::group::{CopyState, GroupSummary};
+use kvcore::mail::Mail;
 use kvcore::message::PeerMessage;
 use kvcore::partition::Command;
 use kvcore::report::Vitals;
-use kvcore::{Event, GroupId, Incarnation, Refusal, ReplicaId, Reply};
+use kvcore::{Event, GroupId, Incarnation, Refusal, ReplicaId, Reply, ShardId, Shards};
 use metrics::{Counter, counter};
 use placement::{Epoch, NodeId, PartitionId};
 use tokio::sync::oneshot;
@@ -24,19 +27,20 @@ use crate::identity::admission::CoreInbox;
 use crate::pacer::Pacer;
 
 pub use budget::{Budget, Reservation};
+pub use inbox::Inbox;
 pub(crate) use reply::refusal_of;
 pub use reply::{Answered, ReplyTo};
 
-/// Inputs that may wait for the core.
+/// Inputs that may wait for a shard.
 const INPUTS_MAX: usize = 16 << 10;
-/// Inputs that may wait for the core before a client's request is refused.
+/// Inputs that may wait for a shard before a client's request is refused.
 const INPUTS_BEFORE_CLIENTS_MAX: usize = INPUTS_MAX / 2;
 /// Bytes of commands that may be on their way through the core, from queue to answer.
 const COMMAND_BYTES_MAX: usize = 256 << 20;
 /// Pause between attempts to hand over an event that must not be lost.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
-/// What the core's thread takes from its queue.
+/// What a shard's thread takes from its queue.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "nearly every input is an event")]
 pub enum Input {
@@ -57,24 +61,52 @@ pub enum Input {
 /// Hands events to the core. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct CoreHandle {
-    inputs: Sender<Input>,
+    shards: Shards,
+    inboxes: Arc<[Inbox]>,
     budget: Budget,
     refused: Counter,
     dropped: Counter,
 }
 
 impl CoreHandle {
-    /// A handle and the end from which the core's thread takes.
+    /// A handle for a node with so many shards.
     #[must_use]
-    pub fn new() -> (Self, Receiver<Input>) {
-        let (inputs, receiver) = bounded(INPUTS_MAX);
-        let handle = Self {
-            inputs,
+    pub fn new(shards: Shards) -> Self {
+        Self {
+            shards,
+            inboxes: shards.all().map(|_| Inbox::default()).collect(),
             budget: Budget::new(COMMAND_BYTES_MAX),
             refused: counter!("ringkv_core_requests_refused_total"),
             dropped: counter!("ringkv_core_messages_dropped_total"),
-        };
-        (handle, receiver)
+        }
+    }
+
+    /// How many shards the node has.
+    #[must_use]
+    pub fn shards(&self) -> Shards {
+        self.shards
+    }
+
+    /// The queue from which a shard's thread takes.
+    #[must_use]
+    pub fn inbox(&self, shard: ShardId) -> &Inbox {
+        &self.inboxes[usize::from(shard)]
+    }
+
+    /// Offers an event to the shards that it concerns, and passes on what they have no room for.
+    fn offer(
+        &self,
+        event: Event<ReplyTo>,
+        inputs_max: usize,
+        mut rejected: impl FnMut(ShardId, Event<ReplyTo>),
+    ) {
+        self.shards.route(event, |shard, event| {
+            if let Some(Input::Event(event)) =
+                self.inbox(shard).offer(Input::Event(event), inputs_max)
+            {
+                rejected(shard, event);
+            }
+        });
     }
 
     /// The memory that commands may hold.
@@ -106,85 +138,97 @@ impl CoreHandle {
 
     /// Hands over any request with a reply. If there is no room, the reply says so at once.
     pub fn request(&self, event: Event<ReplyTo>) {
-        let event = if self.inputs.len() >= INPUTS_BEFORE_CLIENTS_MAX {
-            event
-        } else {
-            match self.inputs.try_send(Input::Event(event)) {
-                Ok(()) => return,
-                Err(TrySendError::Full(input) | TrySendError::Disconnected(input)) => {
-                    let Input::Event(event) = input else { return };
-                    event
-                }
+        self.offer(event, INPUTS_BEFORE_CLIENTS_MAX, |_, event| {
+            self.refused.increment(1);
+            if let Some(reply) = into_reply(event) {
+                // The epoch matters to answers that name a leader only.
+                reply.answer(Reply::Refused(Refusal::Overloaded), Epoch::ZERO, None);
             }
-        };
-        self.refused.increment(1);
-        if let Some(reply) = into_reply(event) {
-            // The epoch matters to answers that name a leader only.
-            reply.answer(Reply::Refused(Refusal::Overloaded), Epoch::ZERO, None);
-        }
+        });
     }
 
     /// Hands over messages of another node's core; they are dropped if there is no room.
     pub fn messages(&self, from: NodeId, messages: Vec<PeerMessage>) {
-        let count = messages.len() as u64;
-        if self.inputs.try_send(Input::Event(Event::Peer { from, messages })).is_err() {
-            self.dropped.increment(count);
-        }
+        self.offer(Event::Peer { from, messages }, INPUTS_MAX, |_, event| {
+            if let Event::Peer { from: _, messages } = event {
+                self.dropped.increment(messages.len() as u64);
+            }
+        });
     }
 
     /// Hands over an event that may be lost.
     pub fn hint(&self, event: Event<ReplyTo>) {
         // Without room the core has other things to do.
-        let _ = self.inputs.try_send(Input::Event(event));
+        self.offer(event, INPUTS_MAX, |_, _| {});
     }
 
     /// Hands over an event that must not be lost, waiting for room. For threads of their own only.
     pub fn tell(&self, event: Event<ReplyTo>) {
-        // Without a core there is nobody to tell.
-        let _ = self.inputs.send(Input::Event(event));
+        self.shards
+            .route(event, |shard, event| self.inbox(shard).put(Input::Event(event), INPUTS_MAX));
     }
 
     /// As [`CoreHandle::tell`], for tasks.
     pub async fn deliver(&self, event: Event<ReplyTo>) {
-        let mut input = Input::Event(event);
-        while let Err(TrySendError::Full(back)) = self.inputs.try_send(input) {
-            input = back;
-            tokio::time::sleep(RETRY_PAUSE).await;
+        let mut waiting = Vec::new();
+        self.offer(event, INPUTS_MAX, |shard, event| waiting.push((shard, event)));
+        for (shard, event) in waiting {
+            let (inbox, mut input) = (self.inbox(shard), Input::Event(event));
+            while !inbox.is_closed()
+                && let Some(back) = inbox.offer(input, INPUTS_MAX)
+            {
+                input = back;
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
         }
     }
 
-    /// The replicas at a glance; empty if the core has stopped.
+    /// Hands over mail from another shard, even to a full queue: shards never wait for each other, and send a few
+    /// pieces with each tick.
+    pub(crate) fn post(&self, shard: ShardId, mail: Mail) {
+        self.inbox(shard).put(Input::Event(Event::Mail { shard, mail }), usize::MAX);
+    }
+
+    /// The replicas at a glance; empty if the core has stopped or is overloaded.
     pub async fn summaries(&self) -> Vec<GroupSummary> {
-        self.ask(Input::Summaries).await
+        let mut all: Vec<_> = self.ask(Input::Summaries).await.into_iter().flatten().collect();
+        all.sort_by_key(|summary| summary.group);
+        all
     }
 
     /// How many turns have driven a group, and how many replicas are awake.
     pub async fn activity(&self) -> (u64, usize) {
-        self.ask(Input::Activity).await
+        let all = self.ask(Input::Activity).await.into_iter();
+        all.fold((0, 0), |sum, (turns, awake)| (sum.0 + turns, sum.1 + awake))
     }
 
     /// The copies to replicas of groups that are led here; empty if the core has stopped.
     pub async fn copies(&self) -> Vec<(GroupId, ReplicaId, CopyState)> {
-        self.ask(Input::Copies).await
+        let mut all: Vec<_> = self.ask(Input::Copies).await.into_iter().flatten().collect();
+        all.sort_by_key(|(group, ..)| *group);
+        all
     }
 
     /// What the core has measured; nothing if it has stopped.
     pub async fn vitals(&self) -> Vitals {
-        self.ask(Input::Vitals).await
+        Vitals::of_shards(self.ask(Input::Vitals).await)
     }
 
-    async fn ask<T: Default>(&self, input: fn(oneshot::Sender<T>) -> Input) -> T {
-        let (sender, receiver) = oneshot::channel();
-        // With a full queue, the sender is dropped.
-        drop(self.inputs.try_send(input(sender)));
-        receiver.await.unwrap_or_default()
+    /// The answers of all shards; none unless all answer.
+    async fn ask<T>(&self, input: fn(oneshot::Sender<T>) -> Input) -> Vec<T> {
+        let ask = |inbox: &Inbox| {
+            let (sender, receiver) = oneshot::channel();
+            // With a full queue, the sender is dropped.
+            drop(inbox.offer(input(sender), INPUTS_MAX));
+            receiver
+        };
+        let answers = join_all(self.inboxes.iter().map(ask)).await;
+        answers.into_iter().collect::<Result<_, _>>().unwrap_or_default()
     }
 
-    /// Ends the core's thread when it comes to this.
-    pub(crate) async fn stop(&self) {
-        while let Err(TrySendError::Full(_)) = self.inputs.try_send(Input::Stop) {
-            tokio::time::sleep(RETRY_PAUSE).await;
-        }
+    /// Ends the core's threads when they come to this.
+    pub(crate) fn stop(&self) {
+        self.inboxes.iter().for_each(|inbox| inbox.put(Input::Stop, usize::MAX));
     }
 }
 
@@ -199,14 +243,13 @@ impl CoreInbox for CoreHandle {
     }
 }
 
-/// Ends the core's thread with whoever owns this, also where nobody waits for it.
+/// Ends the core's threads with whoever owns this, also where nobody waits for it.
 #[derive(Debug)]
 pub(crate) struct EndOnDrop(pub CoreHandle);
 
 impl Drop for EndOnDrop {
     fn drop(&mut self) {
-        // It may have ended long ago.
-        let _ = self.0.inputs.try_send(Input::Stop);
+        self.0.stop();
     }
 }
 
@@ -214,7 +257,7 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
     match event {
         Event::Write { reply, .. }
         | Event::Read { reply, .. }
-        | Event::ConfirmSleeping { reply }
+        | Event::ConfirmSleeping { reply, .. }
         | Event::Cluster { reply, .. }
         | Event::RecoverGroup0 { reply, .. }
         | Event::TransferLeadership { reply, .. } => Some(reply),
@@ -240,6 +283,7 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         | Event::DataUnreadable { .. }
         | Event::ReplaceData { .. }
         | Event::WallClock { .. }
+        | Event::Mail { .. }
         | Event::Hold(_) => None,
     }
 }

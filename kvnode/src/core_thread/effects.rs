@@ -5,6 +5,7 @@
 
 use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
+use std::sync::Arc;
 
 use kvcore::event::{Alarm, Refusal};
 use kvcore::message::{Implausible, PeerMessage};
@@ -17,32 +18,34 @@ use storage::{Database, StoreHandle, SyncThread};
 use super::background::{Background, Job, WantedDigest};
 use super::load::LoadReport;
 use super::prefetch::Prefetcher;
-use crate::core_handle::ReplyTo;
+use super::replies::Replies;
 use crate::core_handle::groups::GroupWriter;
+use crate::core_handle::{CoreHandle, ReplyTo};
 use crate::identity::admission::Admissions;
 use crate::observability::alarms::Alarms;
 use crate::observability::log_once::LogOnce;
-use crate::pacer::Pacer;
 use crate::rpc::timings::WriteTimings;
 use crate::runtime::clock;
 use crate::snapshot::{CopyControl, SnapshotReceiver};
 use crate::transport::Peers;
 use crate::view::ViewHandle;
 
-/// Carries out effects. Lives on the core's thread.
+/// Carries out effects. Each shard's thread has one.
 pub(super) struct Executor {
     pub view: ViewHandle,
     pub groups: GroupWriter,
     pub peers: Peers,
-    pub sync: SyncThread,
-    pub background: Background,
+    pub core: CoreHandle,
+    pub sync: Arc<SyncThread>,
+    pub background: Arc<Background>,
     pub prefetcher: Prefetcher,
-    pub load: LoadReport,
+    pub replies: Replies,
+    /// Only the first shard reports the load.
+    pub load: Option<LoadReport>,
     pub snapshots: SnapshotReceiver,
     pub alarms: Alarms,
     pub admissions: Admissions,
     pub copies: CopyControl,
-    pub pacer: Pacer,
     pub database: Database,
     /// Messages of the turn, by receiver: they leave together. Receivers stay, their lists go.
     pub outgoing: HashMap<NodeId, Vec<PeerMessage>>,
@@ -51,16 +54,40 @@ pub(super) struct Executor {
 }
 
 impl Executor {
+    /// An executor for another shard.
+    pub fn another(&self) -> Self {
+        Self {
+            view: self.view.clone(),
+            groups: self.groups.clone(),
+            peers: self.peers.clone(),
+            core: self.core.clone(),
+            sync: Arc::clone(&self.sync),
+            background: Arc::clone(&self.background),
+            prefetcher: self.prefetcher.clone(),
+            replies: Replies::new(),
+            load: None,
+            snapshots: self.snapshots.another(),
+            alarms: self.alarms.clone(),
+            admissions: self.admissions.clone(),
+            copies: self.copies.clone(),
+            database: self.database.clone(),
+            outgoing: HashMap::new(),
+            refused: self.refused.clone(),
+        }
+    }
+
     pub fn carry_out(&mut self, effects: &mut Vec<Effect<ReplyTo>>, store: &mut StoreHandle) {
         for effect in effects.drain(..) {
             self.one(effect, store);
         }
+        // Whoever is answered may look at the tables at once.
         self.groups.publish();
         for (to, messages) in &mut self.outgoing {
             if !messages.is_empty() {
                 self.peers.send(*to, std::mem::take(messages));
             }
         }
+        self.replies.end_turn(self.view.epoch());
         self.prefetcher.end_turn();
     }
 
@@ -71,16 +98,15 @@ impl Executor {
     fn one(&mut self, effect: Effect<ReplyTo>, store: &mut StoreHandle) {
         match effect {
             Effect::Send { to, message } => self.outgoing.entry(to).or_default().push(message),
+            Effect::Mail { shard, mail } => self.core.post(shard, mail),
             Effect::Reply { to, reply, steps } => {
-                // Whoever is answered may look at the tables at once.
-                self.groups.publish();
                 if let Reply::Refused(Refusal::Throttled(limit)) = reply {
                     LoadReport::rejected(limit);
                 }
                 let spent = steps.and_then(|steps| WriteTimings::of(&steps, clock::now()));
                 // Nodes of an earlier version would not understand it.
                 let spent = spent.filter(|_| self.level() >= Level::SECOND);
-                to.answer(reply, self.view.epoch(), spent);
+                self.replies.add(to, reply, spent);
             }
             Effect::Sync { sync } => self.sync.request(sync),
             Effect::FetchEntries { group, low, high, bytes_max } => {
@@ -90,7 +116,7 @@ impl Executor {
             Effect::Warm { partition, generation, rows } => {
                 self.prefetcher.warm(store, partition, generation, rows);
             }
-            Effect::LoadChanged(load) => self.load.changed(load),
+            Effect::LoadChanged(load) => self.load.iter_mut().for_each(|it| it.changed(load)),
             Effect::BuildSnapshot { group } => {
                 let is_streamed = self.level() >= Level::TENTH;
                 self.background.start(Job::BuildSnapshot { group, is_streamed });
@@ -142,7 +168,7 @@ impl Executor {
                     limits.bytes_per_second = 0;
                 }
                 self.copies.set(limits);
-                self.pacer.set_moving(state.plans.iter().any(Plan::is_moving));
+                self.core.pacer().set_moving(state.plans.iter().any(Plan::is_moving));
                 self.view.publish(state);
             }
             Effect::SetAside { group } => {

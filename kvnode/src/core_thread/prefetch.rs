@@ -30,10 +30,10 @@ const ROWS_PER_WARMER: usize = 8;
 /// Beyond this, rows to warm are dropped: their entries would be committed before they are read.
 const WARM_ROWS_MAX: usize = 512;
 
-/// The threads. Dropping it lets them finish what they have begun.
+/// A shard's access to the threads. Dropping the last clone lets them finish what they have begun.
+#[derive(Clone)]
 pub(super) struct Prefetcher {
-    /// Only its pool of blocking threads is used.
-    threads: Option<Runtime>,
+    threads: Arc<Pool>,
     database: Database,
     core: CoreHandle,
     warming: Arc<Mutex<Warming>>,
@@ -42,6 +42,9 @@ pub(super) struct Prefetcher {
     requests: Counter,
     rows: Counter,
 }
+
+/// Only the runtime's pool of blocking threads is used.
+struct Pool(Option<Runtime>);
 
 /// Rows that wait to be read into the cache, and how many threads do that.
 #[derive(Default)]
@@ -71,7 +74,7 @@ impl Prefetcher {
             .on_thread_start(never_preempt)
             .build()?;
         Ok(Self {
-            threads: Some(threads),
+            threads: Arc::new(Pool(Some(threads))),
             database,
             core,
             warming: Arc::default(),
@@ -82,7 +85,7 @@ impl Prefetcher {
     }
 
     pub fn start(&self, request: Prefetch) {
-        let Some(threads) = &self.threads else { return };
+        let Some(threads) = &self.threads.0 else { return };
         self.requests.increment(1);
         self.rows.increment(request.rows.len() as u64);
         let readers = request.rows.len().clamp(1, READS_PER_REQUEST_MAX);
@@ -119,7 +122,7 @@ impl Prefetcher {
 
     /// Wakes as many threads as the queued rows call for.
     pub fn end_turn(&mut self) {
-        let (true, Some(threads)) = (std::mem::take(&mut self.has_news), &self.threads) else {
+        let (true, Some(threads)) = (std::mem::take(&mut self.has_news), &self.threads.0) else {
             return;
         };
         let mut warming = lock(&self.warming);
@@ -137,8 +140,13 @@ impl Prefetcher {
 impl Drop for Prefetcher {
     fn drop(&mut self) {
         lock(&self.warming).rows.clear();
+    }
+}
+
+impl Drop for Pool {
+    fn drop(&mut self) {
         // Without waiting: a node that fails to start drops this within an asynchronous task.
-        if let Some(threads) = self.threads.take() {
+        if let Some(threads) = self.0.take() {
             threads.shutdown_background();
         }
     }

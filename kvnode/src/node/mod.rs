@@ -24,10 +24,10 @@ use kvcore::decisions::bootstrap::{FoundingOptions, InitError, SeedInCluster};
 use kvcore::event::Alarm;
 use kvcore::group::GroupSummary;
 use kvcore::report::NodeReport;
-use kvcore::{ClusterClock, ClusterId, CoreConfig, Event};
+use kvcore::{ClusterClock, ClusterId, CoreConfig, Event, Shards};
 use placement::NodeId;
 use storage::snapshot::Snapshots;
-use storage::{Database, DiskGuard};
+use storage::{Database, DiskGuard, StorageSettings};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
@@ -111,7 +111,7 @@ pub struct Node {
     listener: Listener,
     tasks: Tasks,
     observing: Observing,
-    thread: JoinHandle<()>,
+    threads: Vec<JoinHandle<()>>,
     _end: EndOnDrop,
 }
 
@@ -145,7 +145,11 @@ impl Node {
         let listened = socket.local_addr().map_err(listen_failed)?;
 
         fence::check(&config.data_dir)?;
-        let (data_dir, storage) = (config.data_dir.clone(), config.storage.clone());
+        let storage = StorageSettings {
+            has_many_writers: config.shards != Shards::ONE,
+            ..config.storage.clone()
+        };
+        let data_dir = config.data_dir.clone();
         let open = move || Database::open(&data_dir, storage);
         let (database, boot, identity) = tokio::task::spawn_blocking(open).await??;
         // Replaying the write-ahead log has filled memtables, which are flushed now.
@@ -161,7 +165,7 @@ impl Node {
         };
         let view = ViewHandle::new();
         let alarms = Alarms::default();
-        let (core, inputs) = CoreHandle::new();
+        let core = CoreHandle::new(config.shards);
         let admissions = fence::admissions(&config.data_dir, &core, &alarms)?;
         fence::announce_start(&admissions, boot.view.as_deref(), &registration, &alarms).await;
         let local = LocalNode::new(registration, identity.cluster, view.clone())
@@ -230,7 +234,7 @@ impl Node {
             traffic: traffic.clone(),
         };
 
-        let Started { thread, booted, syncs, synced } = CoreThread {
+        let Started { threads, booted, syncs, synced } = CoreThread {
             config: CoreConfig {
                 node: identity.node,
                 provenance: admissions.provenance(),
@@ -244,7 +248,6 @@ impl Node {
             boot,
             database: database.clone(),
             handle: core.clone(),
-            inputs,
             view,
             groups: groups.clone(),
             peers: peers.clone(),
@@ -339,7 +342,7 @@ impl Node {
             listener,
             tasks,
             observing: observer.start(),
-            thread,
+            threads,
         })
     }
 
@@ -511,13 +514,13 @@ impl Node {
         self.router.close();
         self.watches.stop();
         let Self {
-            core, database, listener, tasks, thread, router, views, reporter, watches, ..
+            core, database, listener, tasks, threads, router, views, reporter, watches, ..
         } = self;
         drop((listener, tasks, router, views, reporter, watches));
-        core.stop().await;
+        core.stop();
         let end = tokio::task::spawn_blocking(move || {
             // A panic there has ended the process.
-            let _ = thread.join();
+            threads.into_iter().for_each(|thread| drop(thread.join()));
             if let Err(error) = database.sync() {
                 tracing::error!(%error, "the final sync failed");
             }

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use kvcore::{Faults, Settings};
+use kvcore::{Faults, Settings, Shards};
 use placement::{NodeName, Weight, Zone};
 use storage::{OpenError, StorageSettings};
 use thiserror::Error;
@@ -37,6 +37,8 @@ pub struct NodeConfig {
     pub storage: StorageSettings,
     /// Times and limits of the core.
     pub settings: Settings,
+    /// Among how many threads the core divides its partitions.
+    pub shards: Shards,
     /// How the node proves who it is; without them everybody is trusted.
     pub credentials: Option<Credentials>,
     /// Deliberate faults, for tests.

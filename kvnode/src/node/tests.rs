@@ -60,6 +60,8 @@ fn config(name: &str, dir: &Path) -> NodeConfig {
             ..StorageSettings::default()
         },
         settings: Settings::default(),
+        // The nodes of a cluster differ.
+        shards: (1 + name.bytes().last().unwrap() % 3).try_into().unwrap(),
         credentials: None,
         faults: Faults::NONE,
         #[cfg(feature = "faults")]

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
-use kvcore::Event;
 use kvcore::read_gate::ReadTicket;
+use kvcore::{Event, GroupId};
 use placement::PartitionId;
 use tokio::sync::Semaphore;
 use tokio::time::{timeout, timeout_at};
@@ -102,7 +102,7 @@ impl LocalStore {
         let mut elsewhere = Vec::new();
         let mut led = Vec::with_capacity(partitions.len());
         let (groups, now) = (self.groups.load_full(), clock::now());
-        let mut has_sleeping = false;
+        let mut sleeping_shards = BTreeSet::new();
         for partition in partitions {
             let group = groups.of_partition(partition);
             let replica = group.filter(|it| it.leads_here).and_then(|it| it.replica.as_ref());
@@ -112,12 +112,17 @@ impl LocalStore {
             };
             // No lease is renewed ahead of time: that would keep all partitions awake.
             let ticket = replica.gate.arrive(now, Duration::ZERO);
-            has_sleeping |= ticket.is_none() && replica.gate.is_asleep();
+            if ticket.is_none() && replica.gate.is_asleep() {
+                sleeping_shards.insert(self.core.shards().of(GroupId::of_partition(partition)));
+            }
             led.push(Led { partition, replica, ticket, clock_ms: 0 });
         }
-        if has_sleeping {
+        let ask = |shard| {
             let (reply, answer) = ReplyTo::task(None);
-            self.core.request(Event::ConfirmSleeping { reply });
+            self.core.request(Event::ConfirmSleeping { shard, reply });
+            answer
+        };
+        for answer in sleeping_shards.into_iter().map(ask).collect::<Vec<_>>() {
             self.outcome(answer, deadline).await.map_err(|_| PeerRefusal::Expired)?;
         }
         let is_unconfirmed = |led: &&Led<'_>| {

@@ -390,6 +390,7 @@ impl LocalStore {
     pub(crate) fn replica(&self, partition: PartitionId) -> Option<LocalReplica> {
         let groups = self.groups.load();
         let replica = groups.of_partition(partition)?.replica.as_ref()?;
+        replica.gate.note_reader();
         // A replica that waits for its first snapshot has applied nothing and knows nothing.
         (replica.gate.applied().get() > 0).then(|| replica.clone())
     }

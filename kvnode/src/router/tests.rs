@@ -101,10 +101,17 @@ impl PeerService for Peer {
 
 /// Stands in for the core of node 1.
 fn fake_core(script: Script) -> CoreHandle {
-    let (handle, inputs) = CoreHandle::new();
+    let handle = CoreHandle::new(kvcore::Shards::ONE);
+    let core = handle.clone();
     std::thread::spawn(move || {
         let mut held: Vec<ReplyTo> = Vec::new();
-        for input in inputs {
+        let inputs = std::iter::repeat_with(|| {
+            let mut inputs = Vec::new();
+            let until = std::time::Instant::now() + Duration::from_secs(60);
+            core.inbox(0).take(until, 1, &mut inputs);
+            inputs.pop()
+        });
+        for input in inputs.map_while(|input| input) {
             let Input::Event(Event::Write { reply, .. } | Event::Read { reply, .. }) = input else {
                 continue;
             };

@@ -58,7 +58,7 @@ pub(crate) struct ReceiverParts {
     pub disk: Arc<DiskGuard>,
 }
 
-/// Starts copies for the core. Lives on the core's thread.
+/// Starts copies for the core. Lives on a shard's thread.
 #[derive(Debug)]
 pub(crate) struct SnapshotReceiver {
     copier: Copier,
@@ -159,6 +159,11 @@ impl SnapshotReceiver {
         let (moves, voters) = (Budget::new(limits), Budget::new(of_voters()));
         let copier = Copier { parts, moves, voters, failures: LogOnce::default() };
         Self { copier, runtime: Handle::current(), running: HashMap::new() }
+    }
+
+    /// A receiver for another shard, with the same budgets.
+    pub fn another(&self) -> Self {
+        Self { copier: self.copier.clone(), runtime: self.runtime.clone(), running: HashMap::new() }
     }
 
     /// Starts a copy in place of any other of the same group.

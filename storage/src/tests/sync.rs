@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use kvcore::{Generation, SyncId};
+use kvcore::{Generation, Shards, SyncId};
 
 use super::support::*;
 use crate::{StorageError, SyncThread};
@@ -14,9 +14,10 @@ const DEADLINE: Duration = Duration::from_secs(10);
 fn what_was_written_before_a_reported_sync_survives_a_crash() {
     let mut fixture = Fixture::with_replica(1);
     let (report, reported) = mpsc::channel();
-    let thread =
-        SyncThread::spawn(fixture.database.clone(), move |sync| report.send(sync).unwrap())
-            .unwrap();
+    let thread = SyncThread::spawn(fixture.database.clone(), Shards::ONE, move |sync| {
+        report.send(sync).unwrap()
+    })
+    .unwrap();
     for number in 1..=50_u64 {
         fixture.put(1, &number.to_be_bytes(), record(number, b"v"));
         thread.request(SyncId(number));
@@ -44,6 +45,7 @@ fn waiting_requests_share_one_sync_and_writes_do_not_wait_for_it() {
     let (release, released) = mpsc::channel::<()>();
     let (report, reported) = mpsc::channel();
     let thread = SyncThread::spawn_with(
+        Shards::ONE,
         move || {
             begun.send(()).unwrap();
             // With a deadline, or a test that fails would wait for this thread for ever.
@@ -70,12 +72,37 @@ fn waiting_requests_share_one_sync_and_writes_do_not_wait_for_it() {
 }
 
 #[test]
+fn shards_share_a_sync_and_each_hears_of_its_own_requests() {
+    let (begun, begins) = mpsc::channel();
+    let (release, released) = mpsc::channel::<()>();
+    let (report, reported) = mpsc::channel();
+    let sync = move || {
+        begun.send(()).unwrap();
+        released.recv_timeout(DEADLINE).unwrap();
+        Ok(())
+    };
+    let report = move |sync: SyncId| report.send(sync.get()).unwrap();
+    let thread = SyncThread::spawn_with(Shards::try_from(3).unwrap(), sync, report).unwrap();
+    thread.request(SyncId(300));
+    begins.recv_timeout(DEADLINE).unwrap();
+    // Two of the second shard and one of the third, after the sync has begun.
+    [4, 5, 7].into_iter().for_each(|sync| thread.request(SyncId(sync)));
+    release.send(()).unwrap();
+    begins.recv_timeout(DEADLINE).unwrap();
+    assert_eq!(reported.try_iter().collect::<Vec<_>>(), [300]);
+    release.send(()).unwrap();
+    drop(thread);
+    assert_eq!((reported.iter().collect::<Vec<_>>(), begins.iter().count()), (vec![7, 5], 0));
+}
+
+#[test]
 fn dropping_the_thread_finishes_what_was_asked_for() {
     let fixture = Fixture::new();
     let (report, reported) = mpsc::channel();
-    let thread =
-        SyncThread::spawn(fixture.database.clone(), move |sync| report.send(sync).unwrap())
-            .unwrap();
+    let thread = SyncThread::spawn(fixture.database.clone(), Shards::ONE, move |sync| {
+        report.send(sync).unwrap()
+    })
+    .unwrap();
     thread.request(SyncId(7));
     drop(thread);
     assert_eq!(reported.iter().last(), Some(SyncId(7)));
@@ -88,6 +115,7 @@ const CHILD: &str = "RINGKV_TEST_FAILING_SYNC";
 fn a_failed_sync_ends_the_process_with_a_reason() {
     if std::env::var_os(CHILD).is_some() {
         let thread = SyncThread::spawn_with(
+            Shards::ONE,
             || {
                 // A real error of RocksDB's: opening what is not there.
                 let missing = std::path::Path::new("/nonexistent/ringkv");

@@ -1,4 +1,5 @@
 //! A few hundred seeds, or as many as `RINGKV_SIM_SEEDS` asks for, from `RINGKV_SIM_FIRST` on.
+//! `RINGKV_SIM_SHARDS` gives every node so many shards.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -16,6 +17,8 @@ pub fn number(variable: &str, default: u64) -> u64 {
 
 fn run_caught(setup: Setup, run: fn(Setup) -> Outcome) -> Result<Outcome, String> {
     let seed = setup.seed;
+    let shards = number("RINGKV_SIM_SHARDS", 0);
+    let setup = if shards == 0 { setup } else { Setup { shards: shards..shards + 1, ..setup } };
     let profile = setup.profile.name;
     let caught = catch_unwind(AssertUnwindSafe(|| run(setup)));
     let outcome =

@@ -9,7 +9,7 @@ use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::{Profile, Setup, World, run};
 
 /// Whether no replica of a partition is awake on the nodes that run. Group 0 never sleeps.
-fn all_sleep(world: &World) -> bool {
+pub fn all_sleep(world: &World) -> bool {
     world.nodes.iter().filter_map(|node| node.process.as_ref()).all(|it| it.core.awake() <= 1)
 }
 
@@ -86,7 +86,7 @@ fn sleeping_partitions_are_confirmed_together_and_only_by_a_quorum() {
         }
         stage.run(50 * MILLIS);
         let began = stage.world.now;
-        let confirm = stage.ask(leader, |reply| kvcore::Event::ConfirmSleeping { reply });
+        let confirm = stage.ask(leader, |reply| kvcore::Event::ConfirmSleeping { shard: 0, reply });
         assert_eq!(stage.await_answer(confirm), Reply::Done);
         let took_ms = u128::from((stage.world.now - began) / MILLIS);
         assert_eq!(stage.staleness_ms(leader) <= took_ms + 1, !is_cut_off);
@@ -120,17 +120,19 @@ fn a_key_expires_in_a_sleeping_partition() {
     stage.ends_well();
 }
 
+/// The setup of a seed, with clients so slow that groups sleep.
+pub fn sleepy(seed: u64) -> Setup {
+    let setup = Setup::of_seed(seed);
+    let Profile { deed_every, length, .. } = setup.profile.clone();
+    let deed_every = deed_every.start..deed_every.end.saturating_mul(3);
+    let (think, length) = (100 * MILLIS..12 * SECONDS, 3 * length);
+    let profile = Profile { think, deed_every, length, ..setup.profile };
+    Setup { profile, level: kvcore::Level::NEWEST, ..setup }
+}
+
 #[test]
 fn every_invariant_holds_while_groups_fall_asleep_and_wake() {
-    let setup = |seed| {
-        let setup = Setup::of_seed(seed);
-        let Profile { deed_every, length, .. } = setup.profile.clone();
-        let deed_every = deed_every.start..deed_every.end.saturating_mul(3);
-        let (think, length) = (100 * MILLIS..12 * SECONDS, 3 * length);
-        let profile = Profile { think, deed_every, length, ..setup.profile };
-        Setup { profile, level: kvcore::Level::NEWEST, ..setup }
-    };
     let (first, count) = (number("RINGKV_SIM_FIRST", 0), number("RINGKV_SIM_SEEDS", 120));
-    let (_, failures) = run_all(first..first + count, setup, run);
+    let (_, failures) = run_all(first..first + count, sleepy, run);
     assert!(failures.is_empty(), "{} of {count} seeds failed: {failures:#?}", failures.len());
 }

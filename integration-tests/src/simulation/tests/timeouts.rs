@@ -10,7 +10,7 @@ const SHORT_MS: u64 = 800;
 const LONG_MS: u64 = 8000;
 
 impl Stage {
-    fn set_timeout(&mut self, millis: u64) {
+    pub fn set_timeout(&mut self, millis: u64) {
         self.within(30 * SECONDS, "group 0 to serve", |it| {
             serving_leader(it, GroupId::CLUSTER).is_some()
         });

@@ -13,6 +13,10 @@ use crate::time::Time;
 /// A group is left to its next turn after this many readies, so that others are served.
 const READIES_PER_TURN: usize = 32;
 
+/// Entries that stay in memory although nobody lacks them, for a follower that becomes leader. More would only push
+/// other data out of the processor's caches.
+const ENTRIES_KEPT: u64 = 2;
+
 impl<R> Replica<R> {
     /// Carries out what raft-rs wants. Returns whether more is left for the next turn.
     ///
@@ -24,6 +28,7 @@ impl<R> Replica<R> {
         disk: &S,
     ) -> Result<bool, StoreError> {
         self.stir();
+        self.catch_up_on_syncs(turn);
         self.raft.check_memory()?;
         if self.verifier.is_at_boundary() {
             return Ok(true);
@@ -166,12 +171,13 @@ impl<R> Replica<R> {
         if let Machine::Partition { written } = &mut self.machine.kind
             && let Some(partition) = group.partition()
         {
-            turn.batch.ops.extend(written.take(partition, generation));
+            written.take_into(&mut turn.batch.ops, partition, generation);
         }
         self.verifier.ask_for_digest(&self.raft, turn);
         self.raft.show_clock(turn);
         let cache = turn.settings.log_cache_bytes as u64;
-        self.raft.raw.mut_store().trim(cache);
+        let unneeded = LogIndex(self.raft.had_by_all().get().saturating_sub(ENTRIES_KEPT));
+        self.raft.raw.mut_store().trim(cache, unneeded);
     }
 
     /// Tells readers what the batch just written made visible.

@@ -2,7 +2,7 @@
 
 use placement::NodeId;
 use raft::eraftpb::{Message, MessageType};
-use raft::{INVALID_ID, INVALID_INDEX};
+use raft::{INVALID_ID, INVALID_INDEX, ProgressState};
 
 use super::Replica;
 use crate::configuration::Member;
@@ -21,10 +21,18 @@ impl<R> Replica<R> {
         if message.to != self.raft.id.get() || message.from == 0 {
             return;
         }
-        if let Err(why) = plausible::check_message(&self.raft, self.is_log_proven, from, &message) {
-            turn.effects.push(Effect::MessageRefused { from, group: self.raft.group, why });
-            return;
-        }
+        self.catch_up_on_syncs(turn);
+        let contents =
+            match plausible::check_message(&self.raft, self.is_log_proven, from, &message) {
+                Ok(contents) => contents,
+                Err(why) => {
+                    return turn.effects.push(Effect::MessageRefused {
+                        from,
+                        group: self.raft.group,
+                        why,
+                    });
+                }
+            };
         if !self.prefix.admits(&self.raft, from, &message, turn) {
             return;
         }
@@ -49,6 +57,8 @@ impl<R> Replica<R> {
             message.entries.truncate(empty);
             message.commit = message.commit.min(message.index + empty as u64);
         }
+        let is_wanted = self.freshness.awaits_entries();
+        self.deferral.defer(&self.raft, &mut message, (contents, is_wanted), turn.now);
         // Group 0's snapshot carries all that belongs to it.
         if message.get_msg_type() == MessageType::MsgSnapshot && self.raft.group != GroupId::CLUSTER
         {
@@ -61,6 +71,31 @@ impl<R> Replica<R> {
             }
         }
         self.step_raft(message, turn);
+    }
+
+    /// Takes the acknowledgement of entries that are committed already. Returns whether that needs a turn all the same.
+    pub fn step_late_response(
+        &mut self,
+        from: NodeId,
+        message: Message,
+        turn: &mut Turn<'_, R>,
+    ) -> bool {
+        let follower = message.from;
+        self.step(from, message, turn);
+        let progress = self.raft.raw.raft.prs().get(follower);
+        let has_all = progress.is_some_and(|it| {
+            it.state == ProgressState::Replicate && it.next_idx > self.raft.log().last().get()
+        });
+        !has_all || self.wants_turn() || !self.held.is_empty()
+    }
+
+    /// Whether a message acknowledges entries of this leader that are committed already.
+    pub fn is_late_response(&self, message: &Message) -> bool {
+        message.get_msg_type() == MessageType::MsgAppendResponse
+            && !message.reject
+            && message.term == self.raft.term().get()
+            && message.index <= self.raft.committed().get()
+            && self.raft.is_leader()
     }
 
     /// Hands a message to raft-rs and notes a sign of life of the leader.

@@ -18,6 +18,7 @@ use raft::eraftpb::Message;
 
 pub(crate) use self::sleep::Contact;
 use super::change::Changes;
+use super::deferral::Deferral;
 use super::expiry::Expiry;
 use super::fetch::LogFetches;
 use super::freshness::Freshness;
@@ -61,7 +62,10 @@ pub(crate) struct Replica<R> {
     pub fetches: LogFetches,
     /// The leader that the shell was last told of, if it was told.
     pub reported_leader: Option<Option<NodeId>>,
+    deferral: Deferral,
     held: VecDeque<Held>,
+    /// The last sync for which the group has asked to be driven.
+    awaited_sync: SyncId,
     /// The sync that makes the last change of term or vote durable, until it is complete.
     vote_sync: Option<SyncId>,
     /// Something happened since the node looked after it last.
@@ -90,6 +94,7 @@ impl<R> Replica<R> {
     /// A replica from what is on disk.
     pub fn boot(boot: BootReplica, machine: Machine, gate: ReadGate, origin: &Origin<'_>) -> Self {
         let (rank, now) = (boot.record.rank, origin.now);
+        let last = boot.tail.last().map_or(LogIndex(0), |entry| LogIndex(entry.index));
         let mut replica = Self {
             incoming: Incoming::new(boot.generation_max.max(boot.record.generation)),
             raft: RaftGroup::new(boot, gate, origin),
@@ -107,7 +112,9 @@ impl<R> Replica<R> {
             prefix: Prefix::default(),
             fetches: LogFetches::default(),
             reported_leader: None,
+            deferral: Deferral::new(last),
             held: VecDeque::new(),
+            awaited_sync: SyncId(0),
             vote_sync: None,
             is_stirred: true,
             is_resting: false,

@@ -1,4 +1,7 @@
 //! Messages on their way out: none leaves before what it promises is durable.
+//!
+//! A completed sync seldom needs a turn of the group. A follower's acknowledgements wait with the sync itself, and a
+//! leader commits nothing before one of them arrives. So a replica learns of its syncs when it next has something to do.
 
 use std::time::Duration;
 
@@ -17,9 +20,25 @@ impl<R> Replica<R> {
         self.held.push_back(Held { sync, ready: 0, messages: Vec::new() });
     }
 
-    /// Whether something waits for this sync, which is the last one asked for.
-    pub fn waits_for(&self, sync: SyncId) -> bool {
-        self.held.back().is_some_and(|held| held.sync == sync)
+    /// The sync after which the group needs a turn, unless that was said before.
+    pub fn take_awaited_sync(&mut self) -> Option<SyncId> {
+        let first = self.held.front().filter(|held| held.sync != self.awaited_sync)?.sync;
+        self.is_held_up().then(|| self.awaited_sync = first).map(|()| first)
+    }
+
+    /// Whether anything but raft-rs's own count waits for a sync.
+    fn is_held_up(&self) -> bool {
+        let (inner, configuration) = (&self.raft.raw.raft, self.raft.configuration());
+        let persisted = inner.raft_log.persisted;
+        let may_commit = || {
+            configuration.voters.len() < 2
+                || configuration.is_joint()
+                || inner.prs().iter().any(|(id, it)| *id != inner.id && it.matched > persisted)
+        };
+        self.vote_sync.is_some()
+            || inner.raft_log.committed > persisted
+            || self.held.iter().any(|held| !held.messages.is_empty())
+            || (self.raft.is_leader() && may_commit())
     }
 
     /// Lets messages leave, or holds them until what came before them is durable.
@@ -27,7 +46,7 @@ impl<R> Replica<R> {
         &mut self,
         ready: u64,
         must_sync: bool,
-        messages: Vec<raft::eraftpb::Message>,
+        mut messages: Vec<Message>,
         turn: &mut Turn<'_, R>,
     ) {
         if must_sync {
@@ -46,29 +65,39 @@ impl<R> Replica<R> {
                 self.send(message, turn);
             }
             self.held.push_back(Held { sync, ready, messages: Vec::new() });
-        } else {
-            self.held.push_back(Held { sync, ready, messages });
+            return;
         }
+        let is_acknowledgement = |it: &Message| it.get_msg_type() == MessageType::MsgAppendResponse;
+        let is_first = self.held.iter().all(|held| held.messages.is_empty());
+        if must_sync && is_first && messages.iter().all(is_acknowledgement) {
+            for message in std::mem::take(&mut messages) {
+                let Some(to) = self.raft.node_of(ReplicaId(message.to)) else { continue };
+                let message = PeerMessage::Raft { group: self.raft.group, message };
+                turn.after_sync.push(Effect::Send { to, message });
+            }
+        }
+        self.held.push_back(Held { sync, ready, messages });
     }
 
-    /// A sync is complete: what it covers may be spoken of.
-    pub fn synced(&mut self, sync: SyncId, turn: &mut Turn<'_, R>) {
+    /// Takes note of the syncs that are complete: what they cover may be spoken of. Returns whether there was one.
+    pub fn catch_up_on_syncs(&mut self, turn: &mut Turn<'_, R>) -> bool {
         let mut persisted = None;
-        self.vote_sync = self.vote_sync.filter(|vote| *vote > sync);
-        while self.held.front().is_some_and(|held| held.sync <= sync) {
+        self.vote_sync.take_if(|vote| turn.durable.since(*vote).is_some());
+        while let Some(at) = self.held.front().and_then(|held| turn.durable.since(held.sync)) {
             let held = self.held.pop_front().expect("it has a front");
-            persisted = Some(held.ready);
+            persisted = Some((held.ready, at));
             for message in held.messages {
                 self.send(message, turn);
             }
         }
-        if let Some(ready) = persisted {
+        if let Some((ready, at)) = persisted {
             self.raft.raw.on_persist_ready(ready);
             self.proposer
                 .proposals
-                .note_synced(LogIndex(self.raft.raw.raft.raft_log.persisted), turn.now);
+                .note_synced(LogIndex(self.raft.raw.raft.raft_log.persisted), at);
             self.raft.advance_applied();
         }
+        persisted.is_some()
     }
 
     /// Sends a Raft message to the node of its receiver; drops it if that is not known.

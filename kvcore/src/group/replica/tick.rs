@@ -27,6 +27,7 @@ impl<R> Replica<R> {
 
     /// One tick of raft-rs's clock.
     pub fn tick(&mut self, turn: &mut Turn<'_, R>) {
+        self.is_stirred |= self.catch_up_on_syncs(turn);
         // An election does not time out while this replica's own vote waits for the disk.
         if self.raft.is_set_aside() || (self.vote_sync.is_some() && !self.raft.is_leader()) {
             return;
@@ -56,6 +57,7 @@ impl<R> Replica<R> {
 
     /// What is due from time to time but for the ticks of raft-rs. Returns whether the group wants a turn.
     pub fn look_after(&mut self, turn: &mut Turn<'_, R>) -> bool {
+        self.catch_up_on_syncs(turn);
         self.raft.request_snapshot_if_damaged();
         self.leadership.end_overdue_transfer(&mut self.raft, turn);
         self.prefix.tick(turn.now);

@@ -10,8 +10,9 @@ use crate::event::Effect;
 use crate::flow::{Limit, Load, Pace, Pressure};
 use crate::group::Turn;
 use crate::level::Level;
+use crate::mail::Change;
 use crate::message::{ClockSample, DiskRoom, LedPartitions, NodeHeartbeat, PeerMessage};
-use crate::node::link::Change;
+use crate::shards::Shards;
 
 /// A node that was asked for its view has this long to send it, before another one is asked.
 const VIEW_PATIENCE: Duration = Duration::from_secs(1);
@@ -55,11 +56,13 @@ impl<R> Control<R> {
         }
     }
 
-    /// This node's wall clock was read. The others hear of a step with the next tick.
-    pub fn read_clock(&mut self, unix_ms: u64, turn: &mut Turn<'_, R>) {
-        if turn.clocks.read(unix_ms, turn.now) {
+    /// This node's wall clock was read. The others hear of a step with the next tick. Returns whether there was one.
+    pub fn read_clock(&mut self, unix_ms: u64, turn: &mut Turn<'_, R>) -> bool {
+        let has_stepped = turn.clocks.read(unix_ms, turn.now);
+        if has_stepped {
             self.next_heartbeat = turn.now;
         }
+        has_stepped
     }
 
     /// Whether heartbeats are due. The others hear immediately that group 0 has moved on.
@@ -92,6 +95,7 @@ impl<R> Control<R> {
             load: if view.level >= Level::SEVENTH { load } else { Load::default() },
             is_voteless: view.level >= Level::EIGHTH
                 && self.group0().is_some_and(|it| !it.summary().remnant().can_vote()),
+            shards: if view.level >= Level::THIRTEENTH { self.host.shards() } else { Shards::ONE },
         };
         self.host.peers.note(self.host.node, heartbeat, turn);
         for &to in view.nodes.keys().filter(|&&node| node != self.host.node) {

@@ -13,7 +13,7 @@ use crate::event::Effect;
 use crate::group::Turn;
 use crate::identity::{Fence, Incarnation};
 use crate::level::Level;
-use crate::node::link::Change;
+use crate::mail::Change;
 use crate::time::Time;
 
 impl<R> Control<R> {
@@ -129,9 +129,10 @@ impl<R> Control<R> {
         incarnation: Incarnation,
         turn: &mut Turn<'_, R>,
     ) {
-        let Some(before) = self.provenance.admitted.insert(node, incarnation) else { return };
-        let is_chosen = incarnation.declared_ms > before.declared_ms;
-        self.announce(Change::PeerReplaced { node, is_chosen }, turn);
+        if let Some(change) = Change::of_admission(&mut self.provenance.admitted, node, incarnation)
+        {
+            self.announce(change, turn);
+        }
     }
 
     /// After a restore from disk snapshots, a node may have a view that group 0's log no longer leads to. Its leader

@@ -15,14 +15,15 @@ use placement::NodeId;
 use self::plans::PlanController;
 use self::view_record::ViewRecord;
 use super::host::Host;
-use super::link::{Change, ShardEffect, ShardEvent};
+use super::link::{ShardEffect, ShardEvent};
 use crate::clocks::{Clocks, ClusterClock};
 use crate::cluster::{ClusterCommand, ClusterState, HealthMonitor, ViewChange};
 use crate::event::Effect;
 use crate::group::{Replica, Turn, Work};
-use crate::identity::{Incarnation, Provenance};
+use crate::identity::Provenance;
 use crate::ids::{GroupId, Revision};
 use crate::level::Level;
+use crate::mail::Change;
 use crate::message::{GroupReport, PeerMessage};
 use crate::time::Time;
 
@@ -78,11 +79,6 @@ impl<R> Control<R> {
         }
     }
 
-    /// This start of the node.
-    pub fn incarnation(&self) -> Incarnation {
-        self.provenance.incarnation
-    }
-
     /// The next event that waits for the shard.
     pub fn next_for_shard(&mut self) -> Option<ShardEvent> {
         self.to_shard.pop_front()
@@ -91,7 +87,6 @@ impl<R> Control<R> {
     /// Takes an effect of the shard.
     pub fn handle(&mut self, effect: ShardEffect, turn: &mut Turn<'_, R>) {
         match effect {
-            ShardEffect::Backlog(bytes) => self.measure_flow(bytes, turn),
             ShardEffect::Reports(reports) => self.send_reports(&reports, turn),
             ShardEffect::Remnants(remnants) => {
                 for offered in std::mem::take(&mut self.unchecked_views) {

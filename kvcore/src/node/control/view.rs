@@ -10,8 +10,9 @@ use crate::event::{Alarm, Effect};
 use crate::group::Turn;
 use crate::ids::Revision;
 use crate::level::Level;
+use crate::mail::Change;
 use crate::message::PeerMessage;
-use crate::node::link::{Change, ShardEvent};
+use crate::node::link::ShardEvent;
 
 impl<R> Control<R> {
     /// Adopts a view that no peer has sent, if it is newer and sound.

@@ -34,6 +34,7 @@ impl<R> Host<R> {
             &self.looked_after
         };
         let mut under_way = self.transferring.len();
+        let under_way_max = self.shards().share(TRANSFERS_MAX);
         let mut moves = Vec::new();
         for group in groups {
             let Some(replica) = self.replicas.get(*group) else { continue };
@@ -57,12 +58,12 @@ impl<R> Host<R> {
                 let to =
                     successor(&replica.raft, may_lead).or_else(|| successor(&replica.raft, fit));
                 moves.extend(to.map(|to| (*group, to)));
-            } else if is_spared && under_way < TRANSFERS_MAX {
+            } else if is_spared && under_way < under_way_max {
                 if let Some(to) = successor(&replica.raft, may_lead) {
                     under_way += 1;
                     moves.push((*group, to));
                 }
-            } else if under_way < TRANSFERS_MAX
+            } else if under_way < under_way_max
                 && let Some(primary) = self.better_leader(*group, replica, turn)
             {
                 under_way += 1;

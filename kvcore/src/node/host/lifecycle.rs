@@ -14,8 +14,14 @@ use crate::storage::{BootReplica, Progress, WriteOp};
 impl<R> Host<R> {
     /// Creates this node's replicas of a founding view, once: they are durable before their first
     /// message, since every message of theirs waits for a sync of this turn.
+    ///
+    /// A node that has the view on disk must find all of them there. So the first shard, which writes in the control's
+    /// batch, also writes those of the other shards.
     pub fn found_replicas(&mut self, view: &Arc<ClusterState>, turn: &mut Turn<'_, R>) {
-        for group in view.groups().filter(|group| self.scope.has(*group)).collect::<Vec<_>>() {
+        let scope = self.scope;
+        let is_written =
+            |group| scope.has(group) || (scope.shard == Some(0) && group != GroupId::CLUSTER);
+        for group in view.groups().filter(|group| is_written(*group)).collect::<Vec<_>>() {
             let members = view.members(group);
             let Some(rank) = members.iter().position(|member| member.node == self.node) else {
                 continue;
@@ -26,7 +32,13 @@ impl<R> Host<R> {
                 turn.write(WriteOp::Cluster { state: Arc::clone(view) });
             }
             let rank = u8::try_from(rank).expect("a group has a handful of members");
-            self.create_replica(group, replica, rank, birth, turn);
+            if scope.has(group) {
+                self.create_replica(group, replica, rank, birth, turn);
+            } else {
+                let (record, progress) = birth.records(replica, rank, Generation(1));
+                turn.write(WriteOp::Replica { group, record });
+                turn.write(WriteOp::Progress { group, progress });
+            }
         }
     }
 
@@ -69,6 +81,7 @@ impl<R> Host<R> {
 
     pub fn add(&mut self, replica: Replica<R>, effects: &mut Vec<Effect<R>>) {
         let group = replica.raft.group;
+        assert!(self.is_for(group), "two shards never have a replica of one group");
         effects.push(Effect::ReplicaCreated { group, gate: replica.raft.gate() });
         self.replicas.insert(replica);
         self.dirty.insert(group);

@@ -14,20 +14,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use placement::NodeId;
+use raft::eraftpb::Message;
 
 use self::desired::DesiredReplicas;
 use self::peers::Peers;
 use self::sleep::Sleep;
 use self::table::Replicas;
-use super::link::Change;
+use super::disk::DiskWatch;
 use crate::cluster::{ClusterState, FOUNDING_REVISION};
 use crate::event::Effect;
 use crate::faults::{Faults, Hold};
 use crate::group::{Machine, Origin, Replica, Turn};
-use crate::ids::{Generation, GroupId, ReplicaId, Revision, SyncId};
+use crate::ids::{Generation, GroupId, ReplicaId, Revision};
 use crate::level::Level;
+use crate::mail::Change;
 use crate::message::GroupHeartbeat;
 use crate::read_gate::ReadGate;
+use crate::shards::{ShardId, Shards};
 use crate::storage::{Boot, Store, StoreError};
 use crate::time::Time;
 
@@ -36,14 +39,15 @@ const TICKS_PER_LOOK: u32 = 5;
 
 /// Which groups a host is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Scope {
-    Group0,
-    Partitions,
+pub(super) struct Scope {
+    /// The shard whose partitions it has; none for group 0.
+    pub shard: Option<ShardId>,
+    pub shards: Shards,
 }
 
 impl Scope {
     pub fn has(self, group: GroupId) -> bool {
-        (group == GroupId::CLUSTER) == (self == Self::Group0)
+        self.shard == (group != GroupId::CLUSTER).then(|| self.shards.of(group))
     }
 }
 
@@ -86,7 +90,7 @@ impl<R> Host<R> {
     ) -> Self {
         let mut host = Self {
             node,
-            replicas: Replicas::default(),
+            replicas: Replicas::new(scope.shards),
             view: boot.view.clone(),
             peers: Peers::default(),
             hold: None,
@@ -110,12 +114,12 @@ impl<R> Host<R> {
             logger: origin.logger.clone(),
         };
         for replica in boot.replicas.extract_if(.., |replica| scope.has(replica.group)) {
-            let machine = match scope {
+            let machine = match scope.shard {
                 // The state of a replica that was emptied stays on disk until a snapshot replaces it.
-                Scope::Group0 => Machine::Cluster(
+                None => Machine::Cluster(
                     boot.cluster.clone().filter(|_| replica.progress.applied.index.get() > 0),
                 ),
-                Scope::Partitions => Machine::partition(),
+                Some(_) => Machine::partition(),
             };
             let gate = ReadGate::new(faults.no_lease_check());
             host.add(Replica::boot(replica, machine, gate, origin), effects);
@@ -193,6 +197,16 @@ impl<R> Host<R> {
         self.replicas.remove(group)
     }
 
+    /// Whether a replica of a group belongs to this host.
+    pub fn is_for(&self, group: GroupId) -> bool {
+        self.scope.has(group)
+    }
+
+    /// How many shards the node has.
+    pub fn shards(&self) -> Shards {
+        self.scope.shards
+    }
+
     /// The feature level in force.
     pub fn level(&self) -> Level {
         self.view.as_ref().map_or(Level::FIRST, |view| view.level)
@@ -233,6 +247,18 @@ impl<R> Host<R> {
         replicas.map(|replica| replica.machine.unapplied_bytes()).sum()
     }
 
+    /// Takes a Raft message. One for a replica that is not here creates nothing.
+    pub fn step(&mut self, group: GroupId, from: NodeId, message: Message, turn: &mut Turn<'_, R>) {
+        self.wake(group);
+        let Some(replica) = self.replicas.get_mut(group) else { return };
+        if !replica.is_late_response(&message) {
+            replica.step(from, message, turn);
+        } else if !replica.step_late_response(from, message, turn) {
+            return;
+        }
+        self.dirty.insert(group);
+    }
+
     /// Takes the heartbeat of a group at rest, and returns the response unless raft-rs gives it.
     pub fn group_heartbeat(
         &mut self,
@@ -242,6 +268,9 @@ impl<R> Host<R> {
     ) -> Option<GroupHeartbeat> {
         self.wake(heartbeat.group);
         let replica = self.replicas.get_mut(heartbeat.group)?;
+        if replica.catch_up_on_syncs(turn) && replica.wants_turn() {
+            self.dirty.insert(heartbeat.group);
+        }
         let is_theirs = replica.raft.may_speak_for(from, heartbeat.from);
         if is_theirs && replica.learn_commit(&heartbeat) {
             self.dirty.insert(heartbeat.group);
@@ -331,13 +360,13 @@ impl<R> Host<R> {
         }
     }
 
-    /// The turn's batch is written: readers may see it. Adds the groups that wait for the turn's sync to `waiting`.
-    pub fn written(&mut self, sync: SyncId, waiting: &mut Vec<GroupId>) {
+    /// The turn's batch is written: readers may see it. Tells the disk which groups wait for its syncs.
+    pub fn written(&mut self, disk: &mut DiskWatch<R>) {
         for group in self.driven.drain(..) {
             let mut replica = self.replicas.get_mut(group);
             if let Some(replica) = &mut replica {
                 replica.show_applied();
-                waiting.extend(replica.waits_for(sync).then_some(group));
+                replica.take_awaited_sync().inspect(|sync| disk.wake_after(*sync, group));
             }
             let replica = replica.as_deref();
             for (set, is_in) in [

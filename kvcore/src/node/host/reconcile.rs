@@ -210,7 +210,7 @@ impl<R> Host<R> {
         let open = moves.iter().map(|open| (&open.moved, open.lost.as_slice()));
         let wanted = is_comparison_wanted(view.members(group), open, observed);
         let busy = || self.replicas.awake().filter(|it| it.verifier.is_busy()).count();
-        if !wanted || busy() >= VERIFICATIONS_MAX {
+        if !wanted || busy() >= self.shards().share(VERIFICATIONS_MAX) {
             return;
         }
         let Some(replica) = self.touch(group) else { return };

@@ -5,23 +5,28 @@
 //! is handled. A checksum that differs, as after a lost message or a restart, wakes the whole set, and so does silence.
 //! Groups that are awake use their own heartbeats again, so only they detect failures and outdated disks.
 //!
+//! Where nodes have several shards, all this happens between two shards. The leader works out the follower's shard from
+//! the count in that node's heartbeats. If it is wrong, that shard lacks the groups and reports them as awake.
+//!
 //! These heartbeats grant no lease. They prove freshness as those of a single group do (see `group/freshness.rs`): a
 //! moment counts once every node has confirmed its set after it, and only for groups that were asleep by then.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use placement::NodeId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Host, Scope};
+use super::Host;
 use crate::codec;
 use crate::event::{Effect, Reply};
 use crate::group::{Contact, HEARD_WITHIN, Replica, Turn};
 use crate::ids::GroupId;
 use crate::level::Level;
-use crate::message::{GroupHeartbeat, PeerMessage, SleepHeartbeat, SleepResponse};
+use crate::message::{GroupHeartbeat, PeerMessage, ShardPair, SleepHeartbeat, SleepResponse};
 use crate::read_gate::SharedMoments;
+use crate::shards::ShardId;
 use crate::time::Time;
 
 /// Raft ticks of silence after which a set wakes: two missed heartbeats, and well within the election timeout.
@@ -32,17 +37,22 @@ const SLOTS: usize = 1024;
 /// Times of a follower that wait for their proof.
 const ASKED_MAX: usize = 4;
 
-/// The groups that sleep on a node.
+/// A shard of another node.
+type Peer = (NodeId, ShardId);
+
+/// The groups that sleep on a shard.
 #[derive(Debug)]
 pub(super) struct Sleep<R> {
     /// Those that are led here, each with the time at which it has to wake.
     led: BTreeMap<GroupId, Time>,
     alarms: BTreeSet<(Time, GroupId)>,
-    followers: BTreeMap<NodeId, Follower>,
-    leaders: BTreeMap<NodeId, Leader>,
+    followers: BTreeMap<Peer, Follower>,
+    leaders: BTreeMap<Peer, Leader>,
     moments: SharedMoments,
     /// Reads that wait for the shared moment to reach their arrival.
     reads: VecDeque<(Time, R)>,
+    /// How often clocks had shifted at the last tick.
+    clock_shifts: u64,
 }
 
 /// The sleeping groups that one node leads and another follows.
@@ -88,6 +98,7 @@ impl<R> Default for Sleep<R> {
             leaders: BTreeMap::new(),
             moments: SharedMoments::new(SLOTS),
             reads: VecDeque::new(),
+            clock_shifts: 0,
         }
     }
 }
@@ -103,17 +114,31 @@ impl Set {
         self.checksum ^= self.hashes.remove(&group).unwrap_or(0);
     }
 
+    fn has(&self, group: GroupId) -> bool {
+        self.hashes.contains_key(&group)
+    }
+
     fn groups(&self) -> Vec<GroupId> {
         self.hashes.keys().copied().collect()
     }
 }
 
 impl Leader {
-    fn respond<R>(&mut self, to: NodeId, turn: &mut Turn<'_, R>) {
+    /// Whether a group sleeps here as a part of this set.
+    fn has_asleep(&self, group: GroupId) -> bool {
+        self.set.has(group) && !self.awake.contains(&group)
+    }
+
+    fn respond<R>(&mut self, (to, leader): Peer, follower: ShardId, turn: &mut Turn<'_, R>) {
         if let Some(returned) = self.unanswered.take() {
             let awake = Some(self.awake.iter().copied().collect());
-            let message =
-                PeerMessage::SleepResponse(SleepResponse { sent: turn.now, returned, awake });
+            let shards = ShardPair { leader, follower };
+            let message = PeerMessage::SleepResponse(SleepResponse {
+                sent: turn.now,
+                returned,
+                awake,
+                shards,
+            });
             turn.effects.push(Effect::Send { to, message });
         }
     }
@@ -137,8 +162,8 @@ impl<R> Sleep<R> {
         }
     }
 
-    fn send_heartbeats(&mut self, sent: Time, turn: &mut Turn<'_, R>) {
-        for (&to, follower) in &mut self.followers {
+    fn send_heartbeats(&mut self, leader: ShardId, sent: Time, turn: &mut Turn<'_, R>) {
+        for (&(to, shard), follower) in &mut self.followers {
             let message = PeerMessage::SleepHeartbeat(SleepHeartbeat {
                 sent,
                 returned: follower.proven,
@@ -146,6 +171,7 @@ impl<R> Sleep<R> {
                 asleep: std::mem::take(&mut follower.asleep),
                 checksum: follower.set.checksum,
                 is_urgent: !self.reads.is_empty(),
+                shards: ShardPair { leader, follower: shard },
             });
             turn.effects.push(Effect::Send { to, message });
         }
@@ -154,6 +180,10 @@ impl<R> Sleep<R> {
 }
 
 impl<R> Host<R> {
+    fn shard(&self) -> ShardId {
+        self.scope.shard.expect("group 0 never sleeps")
+    }
+
     /// How many groups that are led here sleep.
     pub fn led_asleep(&self) -> usize {
         self.sleep.led.len()
@@ -169,16 +199,22 @@ impl<R> Host<R> {
             return;
         };
         let Some(alarm) = sleep.led.remove(&group) else {
-            let leader = replica.raft.leader_node().and_then(|node| sleep.leaders.get_mut(&node));
-            let leader = leader.expect("a follower sleeps in the set of its leader's node");
+            let sets =
+                replica.raft.leader_node().map(|node| sleep.leaders.range_mut(shards_of(node)));
+            let leader = sets.into_iter().flatten().find(|(_, it)| it.has_asleep(group));
+            let (_, leader) = leader.expect("a follower sleeps in the set of its leader's node");
             leader.awake.insert(group);
             return replica.wake_as_follower(leader.contact);
         };
         sleep.alarms.remove(&(alarm, group));
-        let contact = |node| sleep.followers.get(&node).map(|it| it.contact).unwrap_or_default();
+        let contact = |node| {
+            let follower = sleep.followers.range(shards_of(node)).find(|(_, it)| it.set.has(group));
+            follower.map(|(_, it)| it.contact).unwrap_or_default()
+        };
         replica.wake_as_leader(contact, SILENT_TICKS);
         for member in &replica.raft.configuration().members {
-            if let Some(follower) = sleep.followers.get_mut(&member.node) {
+            let mut followers = sleep.followers.range_mut(shards_of(member.node));
+            if let Some((_, follower)) = followers.find(|(_, it)| it.set.has(group)) {
                 follower.set.remove(group);
                 follower.woken.push(group);
             }
@@ -194,32 +230,34 @@ impl<R> Host<R> {
 
     /// Wakes all groups that are shared with a node.
     pub(super) fn wake_shared(&mut self, node: NodeId) {
-        self.wake_followed_by(node);
-        self.wake_led_by(node);
+        let followers = self.sleep.followers.range(shards_of(node)).map(|(peer, _)| *peer);
+        followers.collect::<Vec<_>>().into_iter().for_each(|peer| self.wake_followed_by(peer));
+        let leaders = self.sleep.leaders.range(shards_of(node)).map(|(peer, _)| *peer);
+        leaders.collect::<Vec<_>>().into_iter().for_each(|peer| self.wake_led_by(peer));
     }
 
-    fn wake_followed_by(&mut self, node: NodeId) {
-        let groups = self.sleep.followers.get(&node).map(|it| it.set.groups());
+    fn wake_followed_by(&mut self, peer: Peer) {
+        let groups = self.sleep.followers.get(&peer).map(|it| it.set.groups());
         groups.into_iter().flatten().for_each(|group| self.wake(group));
     }
 
-    fn wake_led_by(&mut self, node: NodeId) {
-        let groups = self.sleep.leaders.get(&node).map(|it| it.set.groups());
-        groups.into_iter().flatten().for_each(|group| self.wake_under(node, group));
-        self.sleep.leaders.remove(&node);
+    fn wake_led_by(&mut self, peer: Peer) {
+        let groups = self.sleep.leaders.get(&peer).map(|it| it.set.groups());
+        groups.into_iter().flatten().for_each(|group| self.wake_under(peer, group));
+        self.sleep.leaders.remove(&peer);
     }
 
     /// Wakes a follower of a node. The group may have another leader by now, and sleep in that one's set.
-    fn wake_under(&mut self, node: NodeId, group: GroupId) {
-        let sleeps = |it: &Leader| it.set.hashes.contains_key(&group) && !it.awake.contains(&group);
-        if self.sleep.leaders.get(&node).is_some_and(sleeps) {
+    fn wake_under(&mut self, peer: Peer, group: GroupId) {
+        if self.sleep.leaders.get(&peer).is_some_and(|it| it.has_asleep(group)) {
             self.wake(group);
         }
     }
 
     /// Before the tick of the replicas that are awake: wakes what is due, and sends heartbeats.
     pub fn tick_sleep(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
-        if self.scope == Scope::Group0 || turn.level < Level::TENTH {
+        let here = self.shard();
+        if turn.level < if here == 0 { Level::TENTH } else { Level::THIRTEENTH } {
             return;
         }
         let ticks = usize::from(ticks > 0 && !self.is_barred(self.node));
@@ -227,14 +265,14 @@ impl<R> Host<R> {
         if !turn.is_pulse || ticks == 0 {
             return;
         }
-        self.sleep.leaders.iter_mut().for_each(|(node, leader)| leader.respond(*node, turn));
+        self.sleep.leaders.iter_mut().for_each(|(peer, leader)| leader.respond(*peer, here, turn));
         let drowsy = self.replicas.awake().filter(|replica| replica.is_drowsy());
         let due = |it: &Replica<R>| Some((it.raft.group, self.may_sleep_until(it, turn)?));
         for (group, alarm) in drowsy.filter_map(due).collect::<Vec<_>>() {
             self.fall_asleep(group, alarm, turn);
         }
         self.sleep.prove(turn);
-        self.sleep.send_heartbeats(turn.now, turn);
+        self.sleep.send_heartbeats(here, turn.now, turn);
     }
 
     /// Replies once a quorum has confirmed each group that is led here and sleeps on, or has woken.
@@ -246,7 +284,7 @@ impl<R> Host<R> {
             return turn.reply(reply, Reply::Done);
         }
         self.sleep.reads.push_back((before_turn(turn), reply));
-        self.sleep.send_heartbeats(before_turn(turn), turn);
+        self.sleep.send_heartbeats(self.shard(), before_turn(turn), turn);
     }
 
     fn wake_due(&mut self, ticks: usize, turn: &mut Turn<'_, R>) {
@@ -257,13 +295,13 @@ impl<R> Host<R> {
             is_silent
         };
         let leaders = self.sleep.leaders.iter_mut();
-        let silent = leaders.filter_map(|(node, it)| is_silent(&mut it.contact).then_some(*node));
-        silent.collect::<Vec<_>>().into_iter().for_each(|node| self.wake_led_by(node));
+        let silent = leaders.filter_map(|(peer, it)| is_silent(&mut it.contact).then_some(*peer));
+        silent.collect::<Vec<_>>().into_iter().for_each(|peer| self.wake_led_by(peer));
         let followers = self.sleep.followers.iter_mut();
-        let lost = followers.filter_map(|(node, it)| {
-            (is_silent(&mut it.contact) || !self.peers.is_fit(*node, turn.now)).then_some(*node)
+        let lost = followers.filter_map(|(peer, it)| {
+            (is_silent(&mut it.contact) || !self.peers.is_fit(peer.0, turn.now)).then_some(*peer)
         });
-        lost.collect::<Vec<_>>().into_iter().for_each(|node| self.wake_followed_by(node));
+        lost.collect::<Vec<_>>().into_iter().for_each(|peer| self.wake_followed_by(peer));
         while let Some(&(at, group)) = self.sleep.alarms.first()
             && at <= turn.now
         {
@@ -274,7 +312,9 @@ impl<R> Host<R> {
             self.wake_where(|_, replica| replica.raft.is_leader());
             self.sleep.followers.clear();
         }
-        if turn.clocks.take_shift(turn.now) {
+        if std::mem::replace(&mut self.sleep.clock_shifts, turn.clocks.shifts())
+            != turn.clocks.shifts()
+        {
             self.wake_where(|_, replica| replica.watches_clock());
         }
     }
@@ -303,7 +343,8 @@ impl<R> Host<R> {
         for (node, heartbeat) in replica.heartbeats() {
             let contact = Contact { silent_ticks: 0, until: turn.now };
             let new = || Follower { contact, ..Follower::default() };
-            let follower = self.sleep.followers.entry(node).or_insert_with(new);
+            let shards = self.peers.last_heartbeat(node).map(|it| it.shards).unwrap_or_default();
+            let follower = self.sleep.followers.entry((node, shards.of(group))).or_insert_with(new);
             follower.set.insert(&heartbeat, turn.now);
             follower.asleep.push(heartbeat);
         }
@@ -314,29 +355,31 @@ impl<R> Host<R> {
 
     /// Takes the heartbeat of the sleeping groups that another node leads.
     pub fn sleep_heartbeat(&mut self, from: NodeId, beat: &SleepHeartbeat, turn: &mut Turn<'_, R>) {
-        if !self.may_speak(from) {
+        let (peer, shards) = ((from, beat.shards.leader), beat.shards);
+        if !self.may_speak(from) || shards.follower != self.shard() {
             return;
         }
-        let Some(leader) = self.follow_set(from, beat, turn) else {
-            self.wake_led_by(from);
-            let response = SleepResponse { sent: turn.now, returned: beat.sent, awake: None };
+        let Some(leader) = self.follow_set(peer, beat, turn) else {
+            self.wake_led_by(peer);
+            let response =
+                SleepResponse { sent: turn.now, returned: beat.sent, awake: None, shards };
             let message = PeerMessage::SleepResponse(response);
             return turn.effects.push(Effect::Send { to: from, message });
         };
         // The leader's pulse may be faster than this node's.
         let is_overdue = leader.unanswered.replace(beat.sent).is_some();
         if beat.is_urgent || is_overdue {
-            leader.respond(from, turn);
+            leader.respond(peer, shards.follower, turn);
         }
         if leader.set.hashes.is_empty() {
-            self.sleep.leaders.remove(&from);
+            self.sleep.leaders.remove(&peer);
         }
     }
 
     /// Applies the changes of a node's set. Returns that node, unless the checksum differs.
     fn follow_set(
         &mut self,
-        from: NodeId,
+        from: Peer,
         beat: &SleepHeartbeat,
         turn: &Turn<'_, R>,
     ) -> Option<&mut Leader> {
@@ -366,7 +409,7 @@ impl<R> Host<R> {
 
     fn sleep_as_follower(
         &mut self,
-        from: NodeId,
+        from: Peer,
         heartbeat: &GroupHeartbeat,
         sent: Time,
         turn: &Turn<'_, R>,
@@ -376,7 +419,7 @@ impl<R> Host<R> {
         let Some(leader) = self.sleep.leaders.get_mut(&from) else { return };
         leader.set.insert(heartbeat, sent);
         let replica = self.replicas.get_mut(group).filter(|replica| {
-            replica.raft.leader_node() == Some(from)
+            replica.raft.leader_node() == Some(from.0)
                 && replica.is_idle()
                 && !self.dirty.contains(&group)
         });
@@ -399,11 +442,12 @@ impl<R> Host<R> {
         response: SleepResponse,
         turn: &mut Turn<'_, R>,
     ) {
-        if !self.may_speak(from) {
+        if !self.may_speak(from) || response.shards.leader != self.shard() {
             return;
         }
-        let Some(awake) = response.awake else { return self.wake_followed_by(from) };
-        let Some(follower) = self.sleep.followers.get_mut(&from) else { return };
+        let peer = (from, response.shards.follower);
+        let Some(awake) = response.awake else { return self.wake_followed_by(peer) };
+        let Some(follower) = self.sleep.followers.get_mut(&peer) else { return };
         let until = turn.now + turn.settings.scaled(HEARD_WITHIN);
         follower.contact = Contact { silent_ticks: 0, until };
         follower.confirmed = follower.confirmed.max(response.returned.min(turn.now));
@@ -414,6 +458,10 @@ impl<R> Host<R> {
         awake.into_iter().for_each(|group| self.wake(group));
         self.sleep.prove(turn);
     }
+}
+
+fn shards_of(node: NodeId) -> RangeInclusive<Peer> {
+    (node, 0)..=(node, ShardId::MAX)
 }
 
 /// A moment that proves nothing of a group which falls asleep later in this turn.

@@ -1,10 +1,11 @@
 //! The replicas of a host, indexed by group.
 //!
-//! A turn looks up each replica many times, so every group has a slot. There are at most thousands of slots, because
+//! A turn looks up each replica many times, so every group of the shard has a slot. There are at most thousands of slots, because
 //! only the view defines groups.
 
 use crate::group::Replica;
 use crate::ids::GroupId;
+use crate::shards::Shards;
 
 /// The replicas, in the order of their groups.
 pub(in crate::node) struct Replicas<R> {
@@ -13,26 +14,27 @@ pub(in crate::node) struct Replicas<R> {
     /// Beside them, so that a walk over those that are awake touches no others.
     asleep: Vec<bool>,
     count: usize,
-}
-
-impl<R> Default for Replicas<R> {
-    fn default() -> Self {
-        Self { places: Vec::new(), asleep: Vec::new(), count: 0 }
-    }
+    shards: u32,
 }
 
 impl<R> Replicas<R> {
+    pub fn new(shards: Shards) -> Self {
+        Self { places: Vec::new(), asleep: Vec::new(), count: 0, shards: u8::from(shards).into() }
+    }
+
     pub fn get(&self, group: GroupId) -> Option<&Replica<R>> {
-        self.places.get(place(group))?.as_deref()
+        // A peer may name a group of another shard, which has the same slot.
+        self.places.get(self.place(group))?.as_deref().filter(|it| it.raft.group == group)
     }
 
     pub fn get_mut(&mut self, group: GroupId) -> Option<&mut Replica<R>> {
-        self.places.get_mut(place(group))?.as_deref_mut()
+        let place = self.place(group);
+        self.places.get_mut(place)?.as_deref_mut().filter(|it| it.raft.group == group)
     }
 
     /// Adds a replica in place of any other of its group.
     pub fn insert(&mut self, replica: Replica<R>) {
-        let place = place(replica.raft.group);
+        let place = self.place(replica.raft.group);
         if self.places.len() <= place {
             self.places.resize_with(place + 1, || None);
             self.asleep.resize(place + 1, false);
@@ -42,7 +44,11 @@ impl<R> Replicas<R> {
 
     /// Removes a replica that is awake.
     pub(super) fn remove(&mut self, group: GroupId) -> Option<Box<Replica<R>>> {
-        self.places.get_mut(place(group))?.take().inspect(|_| self.count -= 1)
+        let place = self.place(group);
+        self.places
+            .get_mut(place)?
+            .take_if(|it| it.raft.group == group)
+            .inspect(|_| self.count -= 1)
     }
 
     pub fn count(&self) -> usize {
@@ -63,11 +69,13 @@ impl<R> Replicas<R> {
     }
 
     pub fn is_asleep(&self, group: GroupId) -> bool {
-        self.asleep.get(place(group)).is_some_and(|is_asleep| *is_asleep)
+        self.asleep.get(self.place(group)).is_some_and(|is_asleep| *is_asleep)
+            && self.get(group).is_some()
     }
 
     pub(super) fn set_asleep(&mut self, group: GroupId, is_asleep: bool) {
-        self.asleep[place(group)] = is_asleep;
+        let place = self.place(group);
+        self.asleep[place] = is_asleep;
     }
 
     pub fn awake(&self) -> impl Iterator<Item = &Replica<R>> {
@@ -87,11 +95,11 @@ impl<R> Replicas<R> {
     }
 
     fn places_after(&self, last: GroupId) -> impl Iterator<Item = usize> + use<R> {
-        let middle = self.places.len().min(place(last) + 1);
+        let middle = self.places.len().min(self.place(last) + 1);
         (middle..self.places.len()).chain(0..middle)
     }
-}
 
-fn place(group: GroupId) -> usize {
-    usize::try_from(group.get()).expect("a pointer has 32 bits at least")
+    fn place(&self, group: GroupId) -> usize {
+        usize::try_from(group.get() / self.shards).expect("a pointer has 32 bits at least")
+    }
 }

@@ -31,12 +31,14 @@ impl ExpiryRound {
             return;
         }
         let all = host.replicas.awake_after(self.last);
+        let [looks, late_looks] =
+            [LOOKS_PER_TICK, LATE_LOOKS_PER_TICK].map(|it| host.shards().share(it));
         let mut due: Vec<GroupId> = Vec::new();
         for replica in all.filter(|replica| replica.expiry.has_expired(&replica.raft, turn)) {
-            if due.len() < LOOKS_PER_TICK || replica.expiry.is_late_to_remove(&replica.raft, turn) {
+            if due.len() < looks || replica.expiry.is_late_to_remove(&replica.raft, turn) {
                 due.push(replica.raft.group);
             }
-            if due.len() == LATE_LOOKS_PER_TICK {
+            if due.len() == late_looks {
                 break;
             }
         }

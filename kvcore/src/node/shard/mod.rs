@@ -4,29 +4,35 @@ mod expiry;
 mod recovery;
 mod scrub;
 
+use placement::PartitionId;
+
 use self::expiry::ExpiryRound;
 use self::recovery::Survivors;
 use self::scrub::Scrubber;
+use super::gauges::Gauges;
 use super::host::Host;
-use super::link::{Change, ShardEffect, ShardEvent};
+use super::link::{ShardEffect, ShardEvent};
+use crate::cluster::Remnant;
 use crate::group::{Replica, Turn};
+use crate::mail::Change;
 use crate::message::LedPartitions;
 use crate::time::Time;
 
-/// A node's replicas of partitions. It learns of the rest of the node through [`ShardEvent`]s alone.
+/// Some of a node's replicas of partitions. It learns of the rest of the node through [`ShardEvent`]s alone.
 pub(super) struct Shard<R> {
     pub host: Host<R>,
     survivors: Survivors,
     scrubber: Scrubber,
     expiry: ExpiryRound,
+    gauges: Gauges,
 }
 
 impl<R> Shard<R> {
-    pub fn new(host: Host<R>) -> Self {
-        let survivors = host.view.as_ref().map(|view| Survivors::of(view, host.node));
+    pub fn new(host: Host<R>, gauges: Gauges) -> Self {
+        let survivors = host.view.as_ref().map(|view| Survivors::of(view, &host));
         let (survivors, scrubber, expiry) =
             (survivors.unwrap_or_default(), Scrubber::default(), ExpiryRound::default());
-        Self { host, survivors, scrubber, expiry }
+        Self { host, survivors, scrubber, expiry, gauges }
     }
 
     /// Takes an event of the control, and returns what the control has to know in turn.
@@ -34,27 +40,32 @@ impl<R> Shard<R> {
         match event {
             ShardEvent::Changed(change) => {
                 if let Change::View(view) = &change {
-                    self.survivors = Survivors::of(view, self.host.node);
+                    self.survivors = Survivors::of(view, &self.host);
                 }
                 self.host.follow(change, turn);
                 None
             }
             ShardEvent::Reconcile => self.reconcile(turn),
             ShardEvent::Tick { cluster_ms } => {
-                self.scrubber.tick(&mut self.host, cluster_ms, turn);
+                self.scrubber.tick(&mut self.host, &self.gauges, cluster_ms, turn);
                 self.expiry.tick(&mut self.host, turn);
                 None
             }
-            ShardEvent::RemnantsWanted => {
-                let remnant = |it: &Replica<R>| Some((it.raft.group.partition()?, it.remnant()));
-                Some(ShardEffect::Remnants(self.host.replicas.iter().filter_map(remnant).collect()))
-            }
+            // They are taken once the other shards have answered.
+            ShardEvent::RemnantsWanted => None,
             ShardEvent::LedWanted => Some(ShardEffect::Led(self.led_partitions(turn.now))),
         }
     }
 
-    /// Advances the replicas by so many ticks, and sends the learners what is due.
-    pub fn tick_replicas(&mut self, ticks: u128, turn: &mut Turn<'_, R>) -> ShardEffect {
+    /// What a recovery would find of the replicas.
+    pub fn remnants(&self) -> Vec<(PartitionId, Remnant)> {
+        let remnant = |it: &Replica<R>| Some((it.raft.group.partition()?, it.remnant()));
+        self.host.replicas.iter().filter_map(remnant).collect()
+    }
+
+    /// Advances the replicas by so many ticks, and sends the learners what is due. Returns the bytes of the committed
+    /// entries that wait to be applied.
+    pub fn tick_replicas(&mut self, ticks: u128, turn: &mut Turn<'_, R>) -> u64 {
         self.host.tick_sleep(ticks, turn);
         self.host.tick_replicas(ticks, turn);
         turn.heartbeats.release(turn.now, turn.effects);
@@ -66,7 +77,7 @@ impl<R> Shard<R> {
             (raft.is_leader() && raft.term() == term).then(|| raft.committed())
         });
         turn.learner_mail.release_due(turn.now, turn.effects);
-        ShardEffect::Backlog(self.host.unapplied_bytes())
+        self.host.unapplied_bytes()
     }
 
     fn reconcile(&mut self, turn: &mut Turn<'_, R>) -> Option<ShardEffect> {
@@ -77,8 +88,8 @@ impl<R> Shard<R> {
         (!reports.is_empty()).then_some(ShardEffect::Reports(reports))
     }
 
-    /// How the partitions do that this node leads.
-    fn led_partitions(&self, now: Time) -> LedPartitions {
+    /// How the partitions do that this shard leads.
+    pub fn led_partitions(&self, now: Time) -> LedPartitions {
         // A group sleeps only while all of its members are well.
         let count = u32::try_from(self.host.led_asleep()).expect("there are thousands of groups");
         let mut led = LedPartitions { count, ..LedPartitions::default() };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use placement::{NodeId, PartitionId};
+use placement::PartitionId;
 
 use crate::cluster::{ClusterState, Survivor};
 use crate::configuration::{Configuration, Member};
@@ -16,14 +16,14 @@ use crate::storage::WriteOp;
 pub(super) struct Survivors(Vec<(GroupId, Survivor)>);
 
 impl Survivors {
-    /// Those that a view names on a node.
-    pub fn of(view: &ClusterState, node: NodeId) -> Self {
+    /// Those that a view names on a host.
+    pub fn of<R>(view: &ClusterState, host: &Host<R>) -> Self {
         let recovered = view.recoveries.iter().flat_map(|recovery| recovery.survivors.keys());
         let recovered: BTreeSet<PartitionId> = recovered.copied().collect();
         let here = recovered.into_iter().filter_map(|partition| {
             let (survivor, _) = view.survivor(partition)?;
-            let is_here = survivor.member.node == node;
-            is_here.then_some((GroupId::of_partition(partition), survivor))
+            let group = GroupId::of_partition(partition);
+            (survivor.member.node == host.node && host.is_for(group)).then_some((group, survivor))
         });
         Self(here.collect())
     }

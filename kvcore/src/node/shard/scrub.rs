@@ -9,7 +9,9 @@ use std::time::Duration;
 use crate::group::Turn;
 use crate::ids::GroupId;
 use crate::level::Level;
+use crate::node::gauges::Gauges;
 use crate::node::host::Host;
+use crate::shards::Shards;
 use crate::time::Time;
 
 /// When no partition is due it is looked again after this long, or when an operator orders it.
@@ -23,11 +25,19 @@ pub(super) struct Scrubber {
     next_look: Time,
     /// The last order that was seen, in unix milliseconds.
     ordered_ms: u64,
+    /// Whether this shard has the node's permit to scrub.
+    has_permit: bool,
 }
 
 impl Scrubber {
     /// Starts the next comparison that is due, once the last one has ended.
-    pub fn tick<R>(&mut self, host: &mut Host<R>, now_ms: u64, turn: &mut Turn<'_, R>) {
+    pub fn tick<R>(
+        &mut self,
+        host: &mut Host<R>,
+        gauges: &Gauges,
+        now_ms: u64,
+        turn: &mut Turn<'_, R>,
+    ) {
         let Some(view) = host.view.clone().filter(|view| view.level >= Level::THIRD) else {
             return;
         };
@@ -43,7 +53,17 @@ impl Scrubber {
         let is_busy = last.is_some_and(|last| {
             host.replicas.get(last).is_some_and(|replica| replica.verifier.is_scrubbing())
         });
-        if is_busy || turn.now < self.next_look {
+        if is_busy {
+            return;
+        }
+        if std::mem::take(&mut self.has_permit) {
+            gauges.end_scrub();
+            if host.shards() != Shards::ONE {
+                // The other shards have their chance until the next tick.
+                return;
+            }
+        }
+        if turn.now < self.next_look || !gauges.begin_scrub() {
             return;
         }
         let every = view
@@ -65,7 +85,7 @@ impl Scrubber {
         });
         match next.map(|it| it.raft.group) {
             Some(group) => {
-                self.last = Some(group);
+                (self.last, self.has_permit) = (Some(group), true);
                 if let Some(replica) = host.touch(group) {
                     replica.verifier.start_scrub(
                         &mut replica.raft,
@@ -76,7 +96,10 @@ impl Scrubber {
                     );
                 }
             }
-            None => self.next_look = turn.now + LOOK_EVERY,
+            None => {
+                gauges.end_scrub();
+                self.next_look = turn.now + LOOK_EVERY;
+            }
         }
     }
 }

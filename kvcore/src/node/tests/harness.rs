@@ -330,7 +330,17 @@ impl Trio {
 
     /// Ten milliseconds go by.
     pub fn step(&mut self) {
-        self.now = self.now + Duration::from_millis(10);
+        self.step_by(Duration::from_millis(10));
+    }
+
+    /// How many turns of a node have driven a group.
+    pub fn busy_turns(&self, number: usize) -> u64 {
+        self.nodes[number].core.busy_turns()
+    }
+
+    /// Each node makes a turn, after so much time.
+    pub fn step_by(&mut self, time: Duration) {
+        self.now = self.now + time;
         let mut mail: VecDeque<(usize, Event<u64>)> = VecDeque::new();
         for number in 0..self.nodes.len() {
             if self.stopped.contains_key(&number) {
@@ -413,6 +423,7 @@ impl Trio {
                     None => mail.push_back(answer),
                 }
             }
+            Effect::Mail { .. } => unreachable!("there is one shard"),
             Effect::Warm { rows, .. } => self.rows_warmed += rows.len(),
             Effect::BuildSnapshot { group } => {
                 mail.push_back((number, Event::SnapshotBuilt { group, snapshot: None }));

@@ -120,6 +120,14 @@ fn jobs_follow_the_cpus_and_open_files_the_descriptor_limit() {
 }
 
 #[test]
+fn shards_follow_the_cpus() {
+    for (cpus, shards) in [(1, 1), (7, 1), (8, 2), (32, 8), (256, 16)] {
+        assert_eq!(Config::defaults(&Machine { cpus, ..MACHINE }).core_shards().get(), shards);
+    }
+    assert_eq!(config(&["--shards=64"], &[], None).core_shards().get(), 64);
+}
+
+#[test]
 fn nodes_on_one_machine_divide_it() {
     let shared = config(&[], &[("KVNODE_NODES_PER_MACHINE", "2")], None);
     assert_eq!((sizes(&shared), shared.background_jobs), ([8192, 2048, 1024, 1024, 256, 256], 4));

@@ -6,8 +6,8 @@ use kvapi::Consistency;
 use kvcore::cluster::ViewChange;
 use kvcore::codec::{self, DecodeError};
 use kvcore::message::{
-    CopyFailure, CopyProgress, GroupHeartbeat, NodeHeartbeat, PeerMessage, SleepHeartbeat,
-    SleepResponse,
+    CopyFailure, CopyProgress, GroupHeartbeat, NodeHeartbeat, PeerMessage, ShardPair,
+    SleepHeartbeat, SleepResponse,
 };
 use kvcore::partition::{Command, Condition};
 use kvcore::{GroupId, LogIndex, ReplicaId, Revision, SnapshotId, Term, Time, Version};
@@ -88,11 +88,13 @@ fn messages() -> Vec<PeerMessage> {
             asleep: vec![group_heartbeat(3), group_heartbeat(4)],
             checksum: 7,
             is_urgent: true,
+            shards: ShardPair::default(),
         }),
         PeerMessage::SleepResponse(SleepResponse {
             sent: Time::from_nanos(10),
             returned: Time::from_nanos(9),
             awake: Some((5..50).map(GroupId::from_raw).collect()),
+            shards: ShardPair::default(),
         }),
     ]
 }

@@ -1,0 +1,128 @@
+//! Nodes with several shards, whose number differs between nodes and between restarts.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use kvcore::identity::Fence;
+use kvcore::{Event, GroupId, Level};
+
+use super::seeds::{number, run_all};
+use super::sleep::{all_sleep, sleepy};
+use super::stage::{Stage, group};
+use crate::simulation::copied_disks::{self, Operator};
+use crate::simulation::profile::{MILLIS, SECONDS};
+use crate::simulation::{Outcome, Setup, Violation, World, run};
+
+const ANY: Range<u64> = 1..5;
+const FOUR: Range<u64> = 4..5;
+
+fn holds(seeds: u64, setup: fn(u64) -> Setup, run: fn(Setup) -> Outcome) {
+    let (first, count) = (number("RINGKV_SIM_FIRST", 0), number("RINGKV_SIM_SEEDS", seeds));
+    let (_, failures) = run_all(first..first + count, setup, run);
+    assert!(failures.is_empty(), "{} of {count} seeds failed: {failures:#?}", failures.len());
+}
+
+#[test]
+fn every_invariant_holds_with_shards() {
+    holds(72, |seed| Setup { shards: ANY, ..Setup::of_seed(seed) }, run);
+}
+
+#[test]
+fn every_invariant_holds_while_shards_sleep() {
+    holds(24, |seed| Setup { shards: ANY, ..sleepy(seed) }, run);
+}
+
+#[test]
+fn no_history_destroys_another_with_shards() {
+    holds(48, |seed| Setup { shards: ANY, ..copied_disks::setup(seed) }, copied_disks::run);
+}
+
+/// Keeps the shard of the stage's partition from making turns.
+fn hold_back(world: &mut World, node: usize, length: u64) {
+    let cores = &mut world.nodes[node].process.as_mut().expect("it runs").core;
+    let thread = cores.thread(cores.shards.of(group()));
+    (thread.busy_until, thread.turn_at) = (world.now + length, None);
+}
+
+#[test]
+fn all_partitions_sleep_between_nodes_with_different_shards() {
+    let mut stage = Stage::with(Setup { partition_bits: 4, shards: 1..8, ..Setup::scripted(1) });
+    let mut counts = std::collections::BTreeSet::new();
+    for node in 0..3 {
+        stage.world.kill(node, MILLIS);
+        stage.run(5 * SECONDS);
+        counts.insert(stage.world.nodes[node].process.as_ref().unwrap().core.shards.get());
+        stage.write(stage.leader(), "k", "v");
+        if Level::NEWEST >= Level::THIRTEENTH {
+            stage.within(10 * SECONDS, "all partitions to sleep", all_sleep);
+            stage.run(3 * SECONDS);
+            assert!(all_sleep(&stage.world));
+        }
+    }
+    assert!(counts.len() > 1, "{counts:?}");
+    stage.ends_well();
+}
+
+#[test]
+fn a_founder_that_stops_before_its_shards_have_the_view_finds_all_replicas() -> Result<(), Violation>
+{
+    let mut world = World::new(Setup { shards: FOUR, ..Setup::scripted(1) });
+    world.start(0)?;
+    hold_back(&mut world, 0, SECONDS);
+    world.run_for(100 * MILLIS)?;
+    assert!(world.view_of(0).is_some() && world.summary(0, group()).is_none());
+    world.kill(0, 0);
+    world.start(0)?;
+    let replica = world.summary(0, group()).expect("it is on disk");
+    assert!(replica.configuration.is_voter(replica.replica));
+    Ok(())
+}
+
+#[test]
+fn a_shorter_timeout_is_recorded_only_after_the_promises_of_all_shards() {
+    let mut stage = Stage::with(Setup { shards: FOUR, ..Setup::scripted(1) });
+    stage.set_timeout(8000);
+    stage.run(10 * SECONDS);
+    let node = stage.followers()[0];
+    let recorded = |stage: &Stage| stage.world.nodes[node].disk.visible().election_timeout;
+    hold_back(&mut stage.world, node, 10 * SECONDS);
+    stage.set_timeout(800);
+    // The shard takes the heartbeats that have waited for it, and promises under the old timeout.
+    stage.run(15 * SECONDS);
+    assert_eq!(recorded(&stage), Some(Duration::from_secs(8)));
+    stage.run(5 * SECONDS);
+    assert_eq!(recorded(&stage), Some(Duration::from_millis(800)));
+    stage.ends_well();
+}
+
+#[test]
+fn a_recovery_is_judged_by_the_replicas_of_all_shards() -> Result<(), Violation> {
+    let mut operator = Operator::new(Setup { shards: FOUR, ..copied_disks::setup(1) });
+    operator.work(5 * SECONDS)?;
+    operator.replace(2)?;
+    operator.work(5 * SECONDS)?;
+    operator.isolate(&[2], 1000 * SECONDS);
+    operator.switch_on(2)?;
+    operator.recover_at(2)?;
+    let recovered = operator.world.view_of(2).expect("it runs");
+    let world = &mut operator.world;
+    hold_back(world, 3, 500 * MILLIS);
+    world.tell(3, Event::AdoptView(recovered));
+    // The shards that have answered take no entries until the last one has.
+    world.run_for(10 * MILLIS)?;
+    let ends = |world: &World| {
+        (2..4)
+            .map(|it| world.summary(3, GroupId::from_raw(it)).map(|it| it.last))
+            .collect::<Vec<_>>()
+    };
+    let before = ends(world);
+    operator.work(400 * MILLIS)?;
+    assert_eq!((ends(&operator.world), &operator.world.nodes[3].disk.notes.fence), (before, &None));
+    operator.work(SECONDS)?;
+    let fence = &operator.world.nodes[3].disk.notes.fence;
+    assert!(
+        matches!(fence, Some(Fence::LeftOut { partitions, .. }) if partitions.len() == 4),
+        "{fence:?}"
+    );
+    Ok(())
+}

@@ -1,0 +1,98 @@
+//! Which shard an event is for. The shell asks before it queues the event, so no core thread sorts for another.
+
+use crate::event::Event;
+use crate::ids::GroupId;
+use crate::message::{GroupHeartbeat, PeerMessage};
+use crate::shards::{ShardId, Shards};
+
+impl Shards {
+    /// Hands an event, or the parts of it, to the shards that it concerns. Each has to get them in this order.
+    pub fn route<R>(self, event: Event<R>, mut deliver: impl FnMut(ShardId, Event<R>)) {
+        if self == Self::ONE {
+            return deliver(0, event);
+        }
+        let mut to_all =
+            |event: &dyn Fn() -> Event<R>| self.all().for_each(|shard| deliver(shard, event()));
+        let shard = match event {
+            Event::Peer { from, messages } => {
+                let mut sorted = vec![Vec::new(); self.get()];
+                messages.into_iter().for_each(|message| self.sort(message, &mut sorted));
+                for (shard, messages) in self.all().zip(sorted).filter(|(_, it)| !it.is_empty()) {
+                    deliver(shard, Event::Peer { from, messages });
+                }
+                return;
+            }
+            Event::PeerAdmitted { node, incarnation } => {
+                return to_all(&|| Event::PeerAdmitted { node, incarnation });
+            }
+            Event::RetryCopies => return to_all(&|| Event::RetryCopies),
+            Event::Fence => return to_all(&|| Event::Fence),
+            Event::Write { partition, .. }
+            | Event::Read { partition, .. }
+            | Event::RenewLease { partition } => self.of(GroupId::of_partition(partition)),
+            Event::Prefetched { ticket, .. } => self.of(GroupId::of_partition(ticket.partition)),
+            Event::EntriesFetched { group, .. }
+            | Event::SnapshotBuilt { group, .. }
+            | Event::SnapshotProgress { group, .. }
+            | Event::SnapshotTaken { group, .. }
+            | Event::SnapshotReceived { group, .. }
+            | Event::DigestComputed { group, .. }
+            | Event::ExpiredFound { group, .. }
+            | Event::TransferLeadership { group, .. }
+            | Event::DataUnreadable { group, .. }
+            | Event::ReplaceData { group } => self.of(group),
+            Event::Synced { sync } => self.of_sync(sync),
+            Event::ConfirmSleeping { shard, .. } | Event::Mail { shard, .. } => shard,
+            Event::Cluster { .. }
+            | Event::AdoptView(_)
+            | Event::RecoverGroup0 { .. }
+            | Event::HandOver
+            | Event::Misrouted { .. }
+            | Event::WallClock { .. }
+            | Event::DiskRoom(_)
+            | Event::StorePressure(_)
+            | Event::Hold(_) => 0,
+        };
+        deliver(shard, event);
+    }
+
+    fn sort(self, message: PeerMessage, sorted: &mut [Vec<PeerMessage>]) {
+        let mut split = |all: Vec<GroupHeartbeat>, message: &dyn Fn(_) -> PeerMessage| {
+            let mut parts = vec![Vec::new(); self.get()];
+            all.into_iter().for_each(|it| parts[usize::from(self.of(it.group))].push(it));
+            for (messages, part) in sorted.iter_mut().zip(parts).filter(|(_, it)| !it.is_empty()) {
+                messages.push(message(part));
+            }
+        };
+        let shard = match message {
+            PeerMessage::GroupHeartbeats { sent, heartbeats } => {
+                let message = |heartbeats| PeerMessage::GroupHeartbeats { sent, heartbeats };
+                return split(heartbeats, &message);
+            }
+            PeerMessage::GroupHeartbeatAnswers { sent, answers } => {
+                let message = |answers| PeerMessage::GroupHeartbeatAnswers { sent, answers };
+                return split(answers, &message);
+            }
+            PeerMessage::Raft { group, .. }
+            | PeerMessage::SnapshotFailed { group, .. }
+            | PeerMessage::SnapshotTaking { group, .. }
+            | PeerMessage::Digest { group, .. }
+            | PeerMessage::Destroy { group, .. }
+            | PeerMessage::Destroyed { group, .. }
+            | PeerMessage::Orphan { group, .. }
+            | PeerMessage::OutlineRequest { group, .. }
+            | PeerMessage::Outline { group, .. } => self.of(group),
+            PeerMessage::SleepHeartbeat(ref beat) => beat.shards.follower,
+            PeerMessage::SleepResponse(ref response) => response.shards.leader,
+            PeerMessage::Heartbeat(_)
+            | PeerMessage::View(_)
+            | PeerMessage::ViewChanges { .. }
+            | PeerMessage::ViewRequest { .. }
+            | PeerMessage::Report(_) => 0,
+        };
+        // A peer may name a shard that this node had before its restart.
+        if let Some(messages) = sorted.get_mut(usize::from(shard)) {
+            messages.push(message);
+        }
+    }
+}

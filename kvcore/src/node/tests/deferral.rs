@@ -1,0 +1,97 @@
+//! When followers apply what is committed, and which steps a write does without.
+
+use std::time::Duration;
+
+use super::harness::Trio;
+use super::{PARTITION, group, put, with_leader};
+use crate::event::{Effect, Event};
+use crate::message::PeerMessage;
+use crate::partition::Command;
+
+/// A cluster whose clock stands still, so that no heartbeat is sent.
+struct Still {
+    trio: Trio,
+    leader: usize,
+    follower: usize,
+}
+
+impl Still {
+    fn new() -> Self {
+        let (mut trio, leader) = with_leader(0);
+        trio.run_for(Duration::from_millis(650));
+        Self { trio, leader, follower: (leader + 1) % 3 }
+    }
+
+    fn commit(&mut self, command: Command) {
+        let request = self.trio.send(self.leader, |reply| Event::Write {
+            partition: PARTITION,
+            command,
+            reply,
+        });
+        (0..6).for_each(|_| self.trio.step_by(Duration::ZERO));
+        assert!(self.trio.answer(request).is_some());
+    }
+
+    /// Writes so many values, and returns the most entries that the follower had yet to apply after one of them.
+    fn lag_after(&mut self, writes: usize, value: &str) -> u64 {
+        let write = |_| {
+            self.commit(put("k", value));
+            self.lag()
+        };
+        (0..writes).map(write).max().expect("there was a write")
+    }
+
+    fn lag(&self) -> u64 {
+        self.trio.applied(self.leader, group()).get()
+            - self.trio.applied(self.follower, group()).get()
+    }
+}
+
+#[test]
+fn a_follower_applies_writes_with_the_next_heartbeat() {
+    let mut still = Still::new();
+    assert_eq!(still.lag_after(8, "v"), 8);
+    still.trio.run_for(Duration::from_millis(250));
+    assert_eq!(still.lag(), 0);
+}
+
+#[test]
+fn few_entries_and_bytes_wait() {
+    assert_eq!(Still::new().lag_after(50, "v"), 16);
+    assert_eq!(Still::new().lag_after(10, &"v".repeat(10 << 10)), 4);
+}
+
+#[test]
+fn a_follower_that_is_read_from_defers_nothing() {
+    let mut still = Still::new();
+    still.trio.gate(still.follower, group()).note_reader();
+    // It hears of each commit with the next entry.
+    assert_eq!(still.lag_after(8, "v"), 1);
+}
+
+#[test]
+fn other_commands_than_writes_are_applied_as_soon_as_they_are_known_to_be_committed() {
+    let mut still = Still::new();
+    still.lag_after(4, "v");
+    still.commit(Command::Tick);
+    assert_eq!(still.lag_after(1, "v"), 1);
+}
+
+#[test]
+fn a_completed_sync_releases_the_acknowledgement_without_driving_the_group() {
+    let Still { mut trio, leader, follower } = Still::new();
+    let command = put("k", "v");
+    trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
+    trio.step_by(Duration::ZERO);
+    let [Effect::Sync { sync }] = trio.lone_turn(follower)[..] else {
+        panic!("nothing leaves before the sync")
+    };
+    let driven = trio.busy_turns(follower);
+    trio.tell(follower, Event::Synced { sync });
+    let effects = trio.lone_turn(follower);
+    assert!(
+        matches!(effects[..], [Effect::Send { message: PeerMessage::Raft { .. }, .. }]),
+        "{effects:?}"
+    );
+    assert_eq!(trio.busy_turns(follower), driven);
+}

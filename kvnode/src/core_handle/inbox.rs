@@ -1,0 +1,136 @@
+//! The queue of one shard's thread.
+//!
+//! Waking a thread costs about as much as handling a write. So the thread takes all that waits at once, is woken once,
+//! and does not spin before it sleeps.
+
+use std::collections::VecDeque;
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use super::Input;
+
+/// Inputs that wait for a shard.
+#[derive(Debug, Default)]
+pub struct Inbox {
+    state: Mutex<State>,
+    filled: Condvar,
+    emptied: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    inputs: VecDeque<Input>,
+    /// Whether the thread sleeps and nobody has woken it yet.
+    is_asleep: bool,
+    /// Threads that wait for room.
+    blocked: usize,
+    is_closed: bool,
+}
+
+impl Inbox {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds an input, or returns it if so many wait already or the thread has ended.
+    pub(super) fn offer(&self, input: Input, inputs_max: usize) -> Option<Input> {
+        let state = self.lock();
+        if state.is_closed || state.inputs.len() >= inputs_max {
+            return Some(input);
+        }
+        self.push(state, input);
+        None
+    }
+
+    /// Adds an input once fewer than so many wait, unless the thread ends first.
+    pub(super) fn put(&self, input: Input, inputs_max: usize) {
+        let mut state = self.lock();
+        while !state.is_closed && state.inputs.len() >= inputs_max {
+            state.blocked += 1;
+            state = self.emptied.wait(state).unwrap_or_else(PoisonError::into_inner);
+            state.blocked -= 1;
+        }
+        if !state.is_closed {
+            self.push(state, input);
+        }
+    }
+
+    fn push(&self, mut state: MutexGuard<'_, State>, input: Input) {
+        state.inputs.push_back(input);
+        if std::mem::take(&mut state.is_asleep) {
+            drop(state);
+            self.filled.notify_one();
+        }
+    }
+
+    /// Whether the thread has ended.
+    pub(super) fn is_closed(&self) -> bool {
+        self.lock().is_closed
+    }
+
+    /// Waits for an input until a deadline, then takes at most so many of the inputs.
+    pub fn take(&self, until: Instant, count_max: usize, into: &mut Vec<Input>) {
+        let mut state = self.lock();
+        while state.inputs.is_empty()
+            && let Some(left) = until.checked_duration_since(Instant::now())
+        {
+            state.is_asleep = true;
+            (state, _) =
+                self.filled.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner);
+        }
+        let count = state.inputs.len().min(count_max);
+        into.extend(state.inputs.drain(..count));
+        state.is_asleep = false;
+        if state.blocked > 0 {
+            self.emptied.notify_all();
+        }
+    }
+
+    /// The thread has ended: drops what waits, and rejects all that comes.
+    pub fn close(&self) {
+        let mut state = self.lock();
+        state.is_closed = true;
+        let inputs = std::mem::take(&mut state.inputs);
+        drop(state);
+        self.emptied.notify_all();
+        drop(inputs);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn taken(inbox: &Inbox, count_max: usize) -> usize {
+        let mut inputs = Vec::new();
+        inbox.take(Instant::now() + Duration::from_secs(60), count_max, &mut inputs);
+        inputs.len()
+    }
+
+    #[test]
+    fn a_full_inbox_rejects_offers_and_holds_up_what_must_arrive() {
+        let inbox = Inbox::default();
+        assert_eq!([(); 3].map(|()| inbox.offer(Input::Stop, 2).is_some()), [false, false, true]);
+        std::thread::scope(|scope| {
+            scope.spawn(|| inbox.put(Input::Stop, 2));
+            while inbox.lock().blocked == 0 {
+                std::thread::yield_now();
+            }
+            assert_eq!(taken(&inbox, 5), 2);
+            assert_eq!(taken(&inbox, 5), 1);
+        });
+    }
+
+    #[test]
+    fn nobody_waits_for_a_thread_that_has_ended() {
+        let inbox = Inbox::default();
+        inbox.put(Input::Stop, 1);
+        std::thread::scope(|scope| {
+            scope.spawn(|| inbox.put(Input::Stop, 1));
+            inbox.close();
+        });
+        assert!(inbox.offer(Input::Stop, 1).is_some() && inbox.lock().inputs.is_empty());
+    }
+}

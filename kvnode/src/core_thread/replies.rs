@@ -1,0 +1,39 @@
+//! The replies of a turn, handed to the network threads together.
+//!
+//! A task that is woken from outside its runtime costs a system call and often a context switch. One that is woken from
+//! inside costs neither.
+
+use kvcore::Reply;
+use placement::Epoch;
+use tokio::runtime::Handle;
+
+use crate::core_handle::ReplyTo;
+use crate::rpc::timings::WriteTimings;
+
+/// Replies that wait for the end of the turn.
+pub(super) struct Replies {
+    runtime: Handle,
+    waiting: Vec<(ReplyTo, Reply, Option<WriteTimings>)>,
+}
+
+impl Replies {
+    /// It must be made within the runtime of the network threads.
+    pub fn new() -> Self {
+        Self { runtime: Handle::current(), waiting: Vec::new() }
+    }
+
+    pub fn add(&mut self, to: ReplyTo, reply: Reply, spent: Option<WriteTimings>) {
+        self.waiting.push((to, reply, spent));
+    }
+
+    /// Sends the replies; `epoch` is the one in force.
+    pub fn end_turn(&mut self, epoch: Epoch) {
+        let answer = move |(to, reply, spent): (ReplyTo, _, _)| to.answer(reply, epoch, spent);
+        if self.waiting.len() <= 1 {
+            return self.waiting.drain(..).for_each(answer);
+        }
+        let room = Vec::with_capacity(self.waiting.len());
+        let replies = std::mem::replace(&mut self.waiting, room);
+        self.runtime.spawn(async move { replies.into_iter().for_each(answer) });
+    }
+}

@@ -1,0 +1,90 @@
+//! The loop of one shard's thread.
+
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use kvcore::{Core, Event, ShardId};
+use metrics::histogram;
+use storage::StoreHandle;
+use tokio::sync::oneshot;
+
+use super::effects::Executor;
+use crate::core_handle::{Input, ReplyTo};
+use crate::runtime::clock;
+use crate::runtime::fatal::AbortOnPanic;
+
+/// Inputs handled in one turn: enough to share a sync widely, few enough that no turn is long.
+const INPUTS_PER_TURN_MAX: usize = 4096;
+/// The wall clock is read at most this often. Until a step back is noticed, new absolute expiry times are wrong.
+const READ_CLOCK_EVERY: Duration = Duration::from_millis(50);
+
+/// What lives on a shard's thread.
+pub(super) struct Runner {
+    pub shard: ShardId,
+    pub core: Core<ReplyTo>,
+    pub executor: Executor,
+    /// Told after the first turn.
+    pub booted: Option<oneshot::Sender<()>>,
+}
+
+impl Runner {
+    pub fn spawn(self) -> std::io::Result<JoinHandle<()>> {
+        let name = if self.shard == 0 { "core".to_owned() } else { format!("core-{}", self.shard) };
+        std::thread::Builder::new().name(name).spawn(move || {
+            let _abort = AbortOnPanic("a thread of the core");
+            self.run();
+        })
+    }
+
+    fn run(mut self) {
+        let mut store = StoreHandle::new(self.executor.database.clone());
+        let (mut inputs, mut events, mut effects) = (Vec::new(), Vec::new(), Vec::new());
+        let turn_seconds = histogram!("ringkv_core_turn_seconds");
+        let turn_events = histogram!("ringkv_core_events_per_turn");
+        let mut next_clock_reading = clock::now();
+        while self.gather(&mut inputs, &mut events) {
+            let began = clock::now();
+            turn_events.record(events.len() as f64);
+            if self.shard == 0 && began >= next_clock_reading {
+                next_clock_reading = began + READ_CLOCK_EVERY;
+                events.push(Event::WallClock { unix_ms: clock::wall_ms() });
+            }
+            let has_synced = events.iter().any(|event| matches!(event, Event::Synced { .. }));
+            if let Err(error) = self.core.turn(began, &mut events, &mut store, &mut effects) {
+                store.fail(&error);
+            }
+            self.executor.carry_out(&mut effects, &mut store);
+            if has_synced {
+                self.executor.sync.check_in(self.shard);
+            }
+            if let Some(booted) = self.booted.take() {
+                // Whoever started the node may have given up.
+                let _ = booted.send(());
+            }
+            turn_seconds.record(clock::now().since(began).as_secs_f64());
+        }
+        // The threads that feed the core must not wait for room any more.
+        self.executor.core.inbox(self.shard).close();
+    }
+
+    /// Waits until something happened or the core wants a turn, and takes what there is; `false` when the thread is to
+    /// end.
+    fn gather(&self, inputs: &mut Vec<Input>, events: &mut Vec<Event<ReplyTo>>) -> bool {
+        let (core, now) = (&self.core, clock::now());
+        let wait = if self.booted.is_some() { Duration::ZERO } else { core.next_wake().since(now) };
+        let inbox = self.executor.core.inbox(self.shard);
+        inbox.take(Instant::now() + wait, INPUTS_PER_TURN_MAX, inputs);
+        for input in inputs.drain(..) {
+            match input {
+                Input::Event(event) => events.push(event),
+                // Whoever asked and left does not mind.
+                Input::Summaries(reply) => drop(reply.send(core.summaries())),
+                Input::Activity(reply) => drop(reply.send((core.busy_turns(), core.awake()))),
+                Input::Copies(reply) => drop(reply.send(core.copies())),
+                Input::Vitals(reply) => drop(reply.send(core.vitals(clock::now()))),
+                Input::Stop => return false,
+            }
+        }
+        true
+    }
+}
