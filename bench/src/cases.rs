@@ -1,10 +1,11 @@
-//! The parts `large` (more data than memory) and `scale` (moving data, many partitions): cases with bars.
+//! The parts `large` (more data than memory), `scale` (moving data, many partitions) and `cpu`: cases with bars.
 //!
 //! Each case has a file and starts its own clusters. They share [`bulk`] to load data, [`writes`] to send
 //! measured writes, and [`observe`] to watch the servers.
 
 mod background;
 mod bulk;
+mod cpu;
 mod full_disk;
 mod gets;
 mod join;
@@ -17,6 +18,7 @@ mod slow_reads;
 mod writes;
 mod written;
 
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -35,6 +37,8 @@ pub struct Options {
     pub sizes: Sizes,
     /// The value of `kvnode --compaction-bytes-per-second` in the case `overwrite`.
     pub compaction_limit: String,
+    /// The directory with the programs that the case `baseline` compares with.
+    pub baseline: Option<PathBuf>,
 }
 
 /// The sizes of all cases.
@@ -121,6 +125,8 @@ pub fn run(session: &mut Session, case: Case, options: &Options) -> Result<()> {
         Case::Join => join::run(&mut run),
         Case::Background => background::run(&mut run),
         Case::ManyPartitions => partitions::run(&mut run),
+        Case::Baseline => cpu::baseline(&mut run, options.baseline.as_deref()),
+        Case::Shards => cpu::shards(&mut run),
     };
     // Otherwise a case that stopped early could show only bars that were met.
     if let Err(error) = &ended {
@@ -166,8 +172,8 @@ impl Run<'_> {
         self.session.results.effort.rounds
     }
 
-    fn has_kvrocks(&self) -> bool {
-        self.session.results.systems.iter().any(|(system, _)| *system == System::Kvrocks)
+    fn has(&self, wanted: System) -> bool {
+        self.session.results.systems.iter().any(|(system, _)| *system == wanted)
     }
 
     /// Sleeps, unless the user interrupts the run.

@@ -1,8 +1,9 @@
 //! What the machine is, and what processes have used of it. All of it is read from `/proc`.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -106,6 +107,16 @@ impl Usage {
         }
         sum
     }
+}
+
+/// The processor time of each thread of a process whose name begins like this, by the thread's directory.
+pub fn thread_times(process: u32, name: &str) -> BTreeMap<PathBuf, Duration> {
+    let threads = fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten();
+    let time = |thread: PathBuf| {
+        let stat = fs::read_to_string(thread.join("stat")).ok()?;
+        stat.split_once('(')?.1.starts_with(name).then_some((thread, processor_time(&stat)?))
+    };
+    threads.filter_map(|thread| time(thread.path())).collect()
 }
 
 /// Processor time that the machine has spent on anything since it started, and what its host took away.

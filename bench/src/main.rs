@@ -38,13 +38,13 @@ use crate::session::Session;
 /// Measure ringkv, beside etcd and Redis Cluster where they are installed, and write a page with charts.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Parts to run [default: all but large and scale].
+    /// Parts to run [default: all but large, scale and cpu].
     #[arg(value_enum)]
     parts: Vec<Part>,
     /// Measure less: a few minutes instead of half an hour.
     #[arg(long)]
     quick: bool,
-    /// Cases of the parts `large` and `scale` to run, separated by commas [default: all].
+    /// Cases of the parts `large`, `scale` and `cpu` to run, separated by commas [default: all].
     #[arg(
         long = "case",
         value_enum,
@@ -53,7 +53,7 @@ struct Args {
         requires = "parts"
     )]
     cases: Vec<Case>,
-    /// Rounds of the comparison and of the part `scale` [default: 5, or 3 with --quick].
+    /// Rounds of the comparison and of the parts `scale` and `cpu` [default: 5, or 3 with --quick].
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..))]
     rounds: Option<u8>,
     /// Each node's compaction rate limit in the case `overwrite`.
@@ -62,6 +62,9 @@ struct Args {
     /// Directory with the kvnode and kvctl to measure [default: the directory of this binary].
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
+    /// Directory with the kvnode and kvctl of an earlier release, for the case `baseline`.
+    #[arg(long, value_name = "DIR")]
+    baseline: Option<PathBuf>,
     /// File for the page; the figures go beside it, as JSON.
     #[arg(long, default_value = "bench.html", value_name = "FILE")]
     output: PathBuf,
@@ -140,7 +143,7 @@ fn measure(args: &Args) -> Result<Session> {
         true => Part::value_variants()
             .iter()
             .copied()
-            .filter(|it| !matches!(it, Part::Large | Part::Scale))
+            .filter(|it| !matches!(it, Part::Large | Part::Scale | Part::Cpu))
             .collect(),
         false => args.parts.clone(),
     };
@@ -165,7 +168,7 @@ fn measure(args: &Args) -> Result<Session> {
             Part::Partitions => run_part(&mut session, "numbers of partitions", sweep::partitions),
             Part::Cache => run_part(&mut session, "sizes of the cache", sweep::caches),
             Part::Changes => run_part(&mut session, "changes of the cluster", changes::run),
-            Part::Large | Part::Scale => run_cases(&mut session, part, args),
+            Part::Large | Part::Scale | Part::Cpu => run_cases(&mut session, part, args),
         }
     }
     session.results.sync_times.push(SyncTime::measure(folder.path())?);
@@ -177,6 +180,7 @@ fn run_cases(session: &mut Session, part: Part, args: &Args) {
     let options = cases::Options {
         sizes: if args.quick { cases::Sizes::QUICK } else { cases::Sizes::FULL },
         compaction_limit: args.compaction_bytes_per_second.clone(),
+        baseline: args.baseline.clone(),
     };
     let chosen = if args.cases.is_empty() { Case::value_variants() } else { &args.cases };
     for &case in chosen.iter().filter(|case| case.part() == part) {

@@ -31,9 +31,11 @@ pub enum Part {
     Large,
     /// ringkv while data moves, and with thousands of partitions. Runs only if named; see --case.
     Scale,
+    /// CPU time per request against an earlier release, and with shards. Runs only if named; see --case.
+    Cpu,
 }
 
-/// A case of the parts `large` and `scale`.
+/// A case of the parts `large`, `scale` and `cpu`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Case {
@@ -55,6 +57,10 @@ pub enum Case {
     Background,
     /// The cost of 4,096 partitions against 256.
     ManyPartitions,
+    /// Small values against the programs in --baseline, and against etcd.
+    Baseline,
+    /// Eight shards against one.
+    Shards,
 }
 
 impl Case {
@@ -62,6 +68,7 @@ impl Case {
     pub fn part(self) -> Part {
         match self {
             Self::Join | Self::Background | Self::ManyPartitions => Part::Scale,
+            Self::Baseline | Self::Shards => Part::Cpu,
             Self::SlowReads
             | Self::Gets
             | Self::Listing
@@ -83,6 +90,8 @@ impl Case {
             Self::Join => "A node joins an idle cluster",
             Self::Background => "Background work at 20% of the peak load",
             Self::ManyPartitions => "4,096 partitions against 256",
+            Self::Baseline => "Requests against an earlier release",
+            Self::Shards => "Eight shards against one",
         }
     }
 }

@@ -6,7 +6,7 @@ use studies::in_bytes;
 
 use super::Run;
 use super::bulk::Action;
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, System};
 use crate::session::Load;
 
 /// One server with a cache of 8 MiB. Few partitions make loading fast.
@@ -42,7 +42,7 @@ pub fn run(run: &mut Run) -> Result<()> {
         &read_bar,
         kib <= READ_KIB_MAX,
     );
-    if run.has_kvrocks() {
+    if run.has(System::Kvrocks) {
         let cluster = Cluster::kvrocks(&run.session.place, &KVROCKS)?;
         let (ratio, _) = grow(run, cluster, &KVROCKS)?;
         run.note("Kvrocks, CPU per get at ten times the keys", format!("{ratio:.2} times"));

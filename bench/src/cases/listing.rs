@@ -47,7 +47,7 @@ enum Removal {
 pub fn run(run: &mut Run) -> Result<()> {
     measure(run, System::Ringkv, Removal::Deleted)?;
     measure(run, System::Ringkv, Removal::Expired)?;
-    if run.has_kvrocks() {
+    if run.has(System::Kvrocks) {
         measure(run, System::Kvrocks, Removal::Deleted)?;
     }
     Ok(())

@@ -5,7 +5,7 @@ use loadgen::Schedule;
 use studies::in_bytes;
 
 use super::{FIXED_MEMORY, Run};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, System};
 use crate::machine::Usage;
 use crate::session::Load;
 
@@ -25,7 +25,7 @@ pub fn run(run: &mut Run) -> Result<()> {
         &bar,
         times <= AMPLIFICATION_MAX,
     );
-    if run.has_kvrocks() {
+    if run.has(System::Kvrocks) {
         let cluster = Cluster::kvrocks(&run.session.place, &KVROCKS)?;
         let times = measure(run, cluster)?;
         run.note("Kvrocks with blob files, written", format!("{times:.2} times"));

@@ -17,6 +17,14 @@ pub fn scale(results: &Results) -> Option<Study> {
     section(results, Part::Scale, ("scale", "Scaling", &remark))
 }
 
+pub fn cpu(results: &Results) -> Option<Study> {
+    let remark = format!(
+        "CPU times are those of {} rounds together; other figures are medians.",
+        results.effort.rounds
+    );
+    section(results, Part::Cpu, ("cpu", "CPU time", &remark))
+}
+
 fn section(
     results: &Results,
     part: Part,
