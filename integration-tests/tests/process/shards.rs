@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
@@ -11,7 +11,8 @@ use integration_tests::plans::{finish, kvctl_ok, serve, wait_check};
 
 /// How many threads of a node run a shard.
 fn shards_of(cluster: &Cluster, node: usize) -> anyhow::Result<usize> {
-    let threads = std::fs::read_dir(format!("/proc/{}/task", cluster.node(node).pid().unwrap()))?;
+    let pid = cluster.node(node).pid().context("the node does not run")?;
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"))?;
     let names = threads.flatten().flat_map(|it| std::fs::read_to_string(it.path().join("comm")));
     Ok(names.filter(|name| name.starts_with("core")).count())
 }

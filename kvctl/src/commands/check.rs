@@ -424,12 +424,13 @@ fn digests(told: &Migrations) -> Line {
         (0, 0) => "no replicas have moved, so there are no checksums to compare".to_owned(),
         (compared, 0) => format!("all replicas matched after {}", count(compared, "move")),
         (0, left) => {
-            format!("the final checksums of {} are still to be compared", count(left, "move"))
+            format!("checksums have yet to be compared after {}", count(left, "move"))
         }
         (compared, left) => {
             format!(
-                "all replicas matched after {}; the final checksums of {left} more are still to be compared",
-                count(compared, "move")
+                "checksums matched after {}, and have yet to be compared after {}",
+                count(compared, "move"),
+                count(left, "other move")
             )
         }
     };

@@ -203,7 +203,7 @@ fn risks(view: &View, plan: &RingPlan) -> Vec<String> {
         let names = all_of(sources);
         risks.push(format!("replicas that move from {names} (down) are copied from other nodes"));
         if !cluster::is_repair(&plan.changes) {
-            risks.push(format!("the plan cannot be rolled back without {names}"));
+            risks.push(format!("a rollback is possible only if {names} can be restarted"));
         }
     }
     let targets = plan.nodes.iter().filter(|node| node.copies_gained > 0);

@@ -257,7 +257,7 @@ fn moves_that_were_not_compared_yet_are_not_said_to_agree() {
     let moving = told(&[plan(1, "moving", json!([a_move(5, "copying", false)]))]);
     assert_eq!(
         seen(&digests(&moving)),
-        (Verdict::Pass, "the final checksums of 1 move are still to be compared")
+        (Verdict::Pass, "checksums have yet to be compared after 1 move")
     );
     let half = json!([a_move(5, "serving", true), a_move(6, "serving", false)]);
     let line = digests(&told(&[plan(1, "published", half)]));
@@ -265,7 +265,7 @@ fn moves_that_were_not_compared_yet_are_not_said_to_agree() {
         seen(&line),
         (
             Verdict::Pass,
-            "all replicas matched after 1 move; the final checksums of 1 more are still to be compared"
+            "checksums matched after 1 move, and have yet to be compared after 1 other move"
         )
     );
 }

@@ -265,7 +265,7 @@ async fn a_change_that_breaks_a_rule_is_refused_by_its_name_and_not_staged() {
     operator.order(ClusterCommand::SetHealth(health)).await;
     let risks = operator.stage(json!([join("n4")])).await["preview"]["risks"].to_string();
     assert!(risks.contains("move from n1 (down) are copied from other nodes"), "{risks}");
-    assert!(risks.contains("the plan cannot be rolled back without n1"), "{risks}");
+    assert!(risks.contains("a rollback is possible only if n1 can be restarted"), "{risks}");
 }
 
 #[tokio::test]
