@@ -24,7 +24,7 @@ async fn no_write_is_lost_when_killed_nodes_return_with_other_shards_and_a_node_
     cluster.node(0).kill()?;
     cluster.set_own_arguments(0, &["--shards", "4"]);
     cluster.node(0).start()?;
-    cluster.wait_status(0, "/healthz", 200).await?;
+    cluster.wait_status(0, "/livez", 200).await?;
     cluster.found().await?;
     cluster.wait_ready().await?;
     let ledger = Arc::new(Ledger::default());
