@@ -77,7 +77,8 @@ impl Written {
         self.end_entry();
     }
 
-    /// Takes all changes to write them. They are sorted, since the store finds a key's place faster after its neighbour's.
+    /// Takes all changes to write them. They are sorted, since the store finds a key's place faster after its
+    /// neighbour's.
     pub fn take_into(
         &mut self,
         ops: &mut Vec<WriteOp>,

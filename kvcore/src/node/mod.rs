@@ -5,8 +5,8 @@
 //!
 //! They talk through the events and effects in [`link`]. Each keeps its replicas in a [`host`].
 //!
-//! A node with several shards has a [`Core`] for each, on a thread of its own. The first one has the control. The others
-//! reach it by [`post`], and show it their [`gauges`].
+//! A node with several shards has a [`Core`] for each, on a thread of its own. The first one has the control. The
+//! others reach it by [`post`], and show it their [`gauges`].
 
 mod control;
 mod core;

@@ -247,8 +247,8 @@ settings! {
     /// Maximum rate at which RocksDB flushes and compactions write, such as `64MiB`; 0 means no limit.
     compaction_bytes_per_second: ByteSize = ByteSize::of(0);
 
-    /// Number of threads that replicate and apply writes, up to 64. Each has a share of the partitions. It defaults to a
-    /// quarter of the node's CPUs, from 1 to 16, and may differ between nodes and between restarts.
+    /// Number of threads that replicate and apply writes, up to 64. Each has a share of the partitions. It defaults to
+    /// a quarter of the node's CPUs, from 1 to 16, and may differ between nodes and between restarts.
     shards: u16 = sizing::shards(machine, nodes_per_machine);
     /// Number of network threads, up to 1024; 0 means one per CPU.
     worker_threads: usize = 0;

@@ -1,7 +1,7 @@
 //! A fast path for the Raft messages of every write: appends of commands, heartbeats, and their responses.
 //!
-//! The bytes are those of the protobuf library, which handles all other messages. It needs two passes to write a message,
-//! and two to read one safely.
+//! The bytes are those of the protobuf library, which handles all other messages. It needs two passes to write a
+//! message, and two to read one safely.
 
 use bytes::Bytes;
 use protobuf::ProtobufEnum as _;
@@ -149,7 +149,10 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { rng_seed: prop::test_runner::RngSeed::Fixed(1), ..ProptestConfig::default() })]
+        #![proptest_config(ProptestConfig {
+            rng_seed: prop::test_runner::RngSeed::Fixed(1),
+            ..ProptestConfig::default()
+        })]
 
         #[test]
         fn the_bytes_are_those_of_the_library(message in any_message()) {
@@ -162,7 +165,11 @@ mod tests {
         }
 
         #[test]
-        fn what_is_read_from_damaged_bytes_is_what_the_library_reads(message in any_message(), at: prop::sample::Index, byte: u8) {
+        fn what_is_read_from_damaged_bytes_is_what_the_library_reads(
+            message in any_message(),
+            at: prop::sample::Index,
+            byte: u8,
+        ) {
             let mut bytes = message.write_to_bytes().unwrap();
             bytes.insert(at.index(bytes.len().min(40) + 1), byte);
             if let Some(parsed) = parse(&bytes, 10) {

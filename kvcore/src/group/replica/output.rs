@@ -1,7 +1,8 @@
 //! Messages on their way out: none leaves before what it promises is durable.
 //!
 //! A completed sync seldom needs a turn of the group. A follower's acknowledgements wait with the sync itself, and a
-//! leader commits nothing before one of them arrives. So a replica learns of its syncs when it next has something to do.
+//! leader commits nothing before one of them arrives. So a replica learns of its syncs when it next has something to
+//! do.
 
 use std::time::Duration;
 

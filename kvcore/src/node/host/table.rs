@@ -1,7 +1,7 @@
 //! The replicas of a host, indexed by group.
 //!
-//! A turn looks up each replica many times, so every group of the shard has a slot. There are at most thousands of slots, because
-//! only the view defines groups.
+//! A turn looks up each replica many times, so every group of the shard has a slot. There are at most thousands of
+//! slots, because only the view defines groups.
 
 use crate::group::Replica;
 use crate::ids::GroupId;
