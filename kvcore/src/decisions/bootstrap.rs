@@ -165,6 +165,12 @@ pub enum InitError {
         /// The cluster.
         cluster: ClusterId,
     },
+    /// All of the nodes have joined an existing cluster; nothing was changed.
+    #[error("cluster {cluster} is already initialised")]
+    AllJoined {
+        /// The cluster.
+        cluster: ClusterId,
+    },
     /// The cluster that some founders accepted has changed since: the rest have to join.
     #[error(
         "cluster {cluster} is already at epoch {epoch}, so {address} can no longer be an initial \
@@ -251,22 +257,8 @@ pub fn resume(candidates: &mut [Candidate]) -> Result<Option<ClusterState>, Init
     candidates.sort_by_key(|candidate| candidate.registration.id);
     let members = || candidates.iter().filter_map(|it| Some((&it.address, it.member.as_ref()?)));
     let Some((_, any)) = members().next() else { return Ok(None) };
-    let left_out = |it: &Candidate, cluster| InitError::NotAFounder {
-        address: it.address.clone(),
-        node: it.registration.name.clone(),
-        cluster,
-    };
-    let Some(first) = members().find_map(|(_, member)| member.first_state.as_ref()) else {
-        // Every one of them came to its cluster later: none can tell how it began.
-        return Err(match candidates.iter().find(|it| it.member.is_none()) {
-            Some(empty) => left_out(empty, any.cluster),
-            None => InitError::Unreachable {
-                address: candidates[0].address.clone(),
-                reason: "none of these nodes is an initial node of its cluster".to_owned(),
-            },
-        });
-    };
-    let cluster = first.cluster;
+    let first = members().find_map(|(_, member)| member.first_state.as_ref());
+    let cluster = first.map_or(any.cluster, |first| first.cluster);
     if let Some((address, other)) = members().find(|(_, member)| member.cluster != cluster) {
         return Err(InitError::OtherCluster {
             address: address.clone(),
@@ -275,16 +267,18 @@ pub fn resume(candidates: &mut [Candidate]) -> Result<Option<ClusterState>, Init
         });
     }
     let epoch = members().map(|(_, member)| member.epoch).max().unwrap_or_default();
-    for candidate in candidates.iter() {
-        if !first.nodes.contains_key(&candidate.registration.id) {
-            return Err(left_out(candidate, cluster));
-        }
+    for empty in candidates.iter().filter(|it| it.member.is_none()) {
+        let address = empty.address.clone();
+        let Some(first) = first.filter(|it| it.nodes.contains_key(&empty.registration.id)) else {
+            let node = empty.registration.name.clone();
+            return Err(InitError::NotAFounder { address, node, cluster });
+        };
         // Who is an initial node follows from the first ring only.
-        if candidate.member.is_none() && epoch > first.epoch() {
-            return Err(InitError::TooLate { cluster, epoch, address: candidate.address.clone() });
+        if epoch > first.epoch() {
+            return Err(InitError::TooLate { cluster, epoch, address });
         }
     }
-    Ok(Some(first.clone()))
+    first.cloned().map(Some).ok_or(InitError::AllJoined { cluster })
 }
 
 /// The first state of a new cluster of empty nodes. `seed` is one of their seeds that belongs to a cluster.

@@ -310,6 +310,12 @@ async fn a_node_with_seeds_registers_as_a_spare_and_serves_by_forwarding() {
     })
     .await;
 
+    // A bootstrap that lists it changes nothing, and does not ask for it to be added.
+    let all = cluster.nodes.iter().chain([&spare]).map(address).collect();
+    assert_eq!(spare.init(all, options()).await.unwrap().start, FoundingStart::Complete);
+    let alone = spare.init(vec![address(&spare)], options()).await.unwrap_err();
+    assert!(matches!(alone, InitError::AllJoined { .. }), "{alone}");
+
     // A second node of that name is refused, and says so.
     let mut twin_config = NodeConfig { seeds, ..config("n4", cluster.dir.path()) };
     twin_config.data_dir = cluster.dir.path().join("twin");

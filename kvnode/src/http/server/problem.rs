@@ -70,6 +70,9 @@ pub fn of_init(error: InitError) -> Refusal {
         | InitError::TooLate { cluster: _, epoch: _, address: _ } => {
             problem(ProblemCode::Conflict).with_hint("kvctl join NODE --now")
         }
+        InitError::AllJoined { cluster: _ } => {
+            problem(ProblemCode::AlreadyInitialised).with_hint("kvctl status")
+        }
         InitError::Seed(_) => problem(ProblemCode::Conflict).with_hint(SEED_HINT),
         InitError::Refused { address: _, cluster: _, reason: _ } => problem(ProblemCode::Conflict),
         InitError::Interrupted { cluster: _, accepted: _, founders: _, address: _, reason: _ } => {

@@ -93,6 +93,7 @@ fn foundings_and_transfers_say_what_stands_in_the_way() {
     check(&of_init(InitError::Stranger { address: address(), cluster }), 409, "conflict");
     let node = name("n9");
     check(&of_init(InitError::NotAFounder { address: address(), node, cluster }), 409, "conflict");
+    check(&of_init(InitError::AllJoined { cluster }), 409, "already-initialised");
     let impossible = InitError::Impossible(kvcore::cluster::FoundingError::NoFounders);
     check(&of_init(impossible), 400, "malformed-request");
     let late = InitError::TooLate { cluster, epoch: Epoch::new(2), address: address() };
