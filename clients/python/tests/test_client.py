@@ -15,6 +15,7 @@ from ringkv import (
     AccessError,
     AsyncClient,
     BatchError,
+    Check,
     Client,
     ConditionFailedError,
     Delete,
@@ -93,6 +94,22 @@ def test_a_batch_has_results_and_keeps_errors_apart(client: Client) -> None:
     with pytest.raises(RefusedError, match="keys-apart"):
         client.batch([Incr("one"), Incr("two")], atomic=True)
     assert client.batch([]) == []
+
+
+def test_an_atomic_batch_checks_keys_without_writing_them(client: Client) -> None:
+    version = client.put("{c}/price", "3")
+    order = [
+        Check("{c}/price", if_version=version),
+        Check("{c}/closed", if_absent=True),
+        Incr("{c}/orders"),
+    ]
+    assert [client.batch(order, atomic=True)[2].number for _ in range(2)] == [1, 2]
+    for changed, place in [("{c}/closed", 1), ("{c}/price", 0)]:
+        client.put(changed, "4")
+        with pytest.raises(ConditionFailedError) as failed:
+            client.batch(order, atomic=True)
+        assert failed.value.operation == place
+    assert client.incr("{c}/orders") == 3
 
 
 def test_a_watch_tells_what_follows_and_continues_from_its_token(client: Client) -> None:

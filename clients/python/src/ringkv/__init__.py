@@ -1,7 +1,7 @@
 """A client for ringkv, a distributed key-value store."""
 
 from .aio import AsyncClient
-from .batch import Append, Delete, Get, Incr, Operation, Put, Result, Touch
+from .batch import Append, Check, Delete, Get, Incr, Operation, Put, Result, Touch
 from .client import Client
 from .errors import (
     AccessError,
@@ -23,6 +23,7 @@ __all__ = [
     "Append",
     "AsyncClient",
     "BatchError",
+    "Check",
     "Client",
     "ConditionFailedError",
     "Delete",

@@ -74,6 +74,15 @@ class Touch(Operation):
 
 
 @dataclass(frozen=True)
+class Check(Operation):
+    """Makes an atomic batch depend on a key that it does not write. Set one of the two conditions."""
+
+    _: KW_ONLY
+    if_version: int | None = None
+    if_absent: bool = False
+
+
+@dataclass(frozen=True)
 class Result:
     """The result of one operation."""
 

@@ -147,8 +147,8 @@ class Client:
         """Executes up to 1000 operations in one request, and returns their results in the same order.
 
         Args:
-            operations: `Put`, `Get`, `Delete`, `Incr`, `Append` and `Touch`. Operations on the same key are
-                executed in order.
+            operations: `Put`, `Get`, `Delete`, `Incr`, `Append` and `Touch`, and in an atomic batch also
+                `Check`. Operations on the same key are executed in order.
             atomic: Apply all or none. The keys must share a tag: the part in braces, as in `{shop}/order/1`.
             timeout: Timeout of the whole batch in seconds.
 
