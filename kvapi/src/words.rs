@@ -79,9 +79,7 @@ impl PlanPreview {
             let holds_data =
                 |name: &String| self.nodes.iter().all(|it| it.node != *name || it.copies_after > 0);
             if self.silent.iter().any(holds_data) {
-                cautions.push(
-                    "the redundancy above counts replicas on nodes that do not respond".to_owned(),
-                );
+                cautions.push("redundancy is lower than shown until all nodes respond".to_owned());
             }
         }
         cautions
@@ -92,7 +90,8 @@ impl PlanPreview {
     pub fn ended_plans(&self) -> Vec<String> {
         let cancelled = self.cancels.map(|plan| {
             format!(
-                "Plan {plan}, which is in progress, is cancelled; its other changes are staged again."
+                "Plan {plan} is running and will be cancelled. Any of its changes that the new plan \
+                 does not make will be staged again."
             )
         });
         let ended = self.ends_rollback_of.map(|plan| {

@@ -49,11 +49,11 @@ pub enum Command {
     Drain(drain::Args),
     /// Evict a dead node, as a staged change; its replicas are rebuilt on other nodes.
     Remove(remove::Args),
-    /// Stage replacing a node with a new node.
+    /// Replace a node with a new node, as a staged change.
     Replace(replace::Args),
-    /// Stage changing a node's weight, which sets its share of the data.
+    /// Change a node's weight, and so its share of the data, as a staged change.
     Reweight(reweight::Args),
-    /// Stage changing the zone of a node that has moved with its data.
+    /// Change the zone of a node that has moved with its data, as a staged change.
     Rezone(rezone::Args),
     /// Review, apply or discard staged changes.
     Plan(plan::Args),

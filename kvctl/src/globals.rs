@@ -153,7 +153,7 @@ impl Globals {
         };
         if let Some(open) = self.endpoints.iter().find(|it| it.scheme() == Some(Scheme::Http)) {
             let message = format!("{open}: plain http cannot be used with --credentials or --ca");
-            return Err(Failure::usage(message).with_hint("use https:// instead"));
+            return Err(Failure::usage(message).with_hint("use https:// in --endpoints or KVCTL_ENDPOINTS, or omit both to use the nodes in --credentials"));
         }
         let endpoints = std::mem::take(&mut self.endpoints).into_iter();
         self.endpoints = endpoints.map(|endpoint| endpoint.with_scheme(Scheme::Https)).collect();

@@ -417,7 +417,7 @@ fn raise_descriptor_limit() -> rustix::io::Result<()> {
 fn divide_descriptors(config: &mut Config, limit: u64) {
     let DescriptorShares { store, clients_per_port, peers_and_other } =
         config.descriptor_shares(limit);
-    tracing::info!(limit, store, clients_per_port, peers_and_other, "file descriptors allotted");
+    tracing::info!(limit, store, clients_per_port, peers_and_other, "file descriptor budget");
     for (setting, wanted, fits) in [
         ("open_files_max", config.open_files_max.into(), store.into()),
         ("connections_max", config.connections_max, clients_per_port),

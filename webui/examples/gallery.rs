@@ -116,7 +116,7 @@ fn cluster(ring: &Ring, count: u32) -> Cluster {
         id: "3f0a9c1e-5f0c-4b52-9a53-2b6a6a8f3d10".to_owned(),
         epoch: 4,
         available: format!("all {} partitions", partitions.len()),
-        at_risk: "nothing; the cluster tolerates the loss of any one node or zone".to_owned(),
+        at_risk: "nothing; all partitions stay available if any one node or zone fails".to_owned(),
         nodes,
         partitions,
         traffic: traffic(),

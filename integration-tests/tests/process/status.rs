@@ -51,7 +51,7 @@ async fn dead_nodes_are_told_by_name_with_what_they_stop() -> anyhow::Result<()>
     let cluster = Cluster::start(options).await?;
     let all = format!("available    all {PARTITIONS} partitions");
     let lines = first_lines(&cluster, &all).await?;
-    ensure!(lines[1].contains("the loss of any one node or zone"), "{lines:?}");
+    ensure!(lines[1].contains("if any one node or zone fails"), "{lines:?}");
     ensure!(complaints(&cluster).await? == (vec![], Some(0)));
 
     let [n2, n4] = [cluster.index_of("n2")?, cluster.index_of("n4")?];

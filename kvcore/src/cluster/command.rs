@@ -350,7 +350,7 @@ pub enum ClusterRefusal {
         plan: PlanId,
     },
     /// The plan's phase does not allow it.
-    #[error("not possible while plan {plan} is {phase}")]
+    #[error("not possible, because plan {plan} is {phase}")]
     WrongPhase {
         /// The plan.
         plan: PlanId,

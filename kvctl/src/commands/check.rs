@@ -84,7 +84,8 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
                     Verdict::Fail => output::alarming("FAIL"),
                 };
                 // The JSON names are stable; the table uses the manual's word.
-                let check = line.check.replace("copies", "replicas");
+                let check =
+                    line.check.replace("copies", "replicas").replace("digests", "checksums");
                 vec![verdict, Cell::new(check), Cell::new(&line.detail)]
             };
             let rows = lines.iter().map(row).collect();
@@ -421,18 +422,13 @@ fn digests(told: &Migrations) -> Line {
         spoken_for.extend(plan.moves.iter().map(|it| it.partition));
     }
     let fine = match (compared, left) {
-        (0, 0) => "no replicas have moved, so there are no checksums to compare".to_owned(),
-        (compared, 0) => format!("all replicas matched after {}", count(compared, "move")),
-        (0, left) => {
-            format!("checksums have yet to be compared after {}", count(left, "move"))
-        }
-        (compared, left) => {
-            format!(
-                "checksums matched after {}, and have yet to be compared after {}",
-                count(compared, "move"),
-                count(left, "other move")
-            )
-        }
+        (0, 0) => "no replicas have moved yet".to_owned(),
+        (compared, 0) => format!("checksums match for {}", count(compared, "moved replica")),
+        (0, left) => format!("checksums are not compared yet for {}", count(left, "moved replica")),
+        (compared, left) => format!(
+            "checksums match for {}; {left} not compared yet",
+            count(compared, "moved replica")
+        ),
     };
     Line::new("digests", &complaints, fine)
 }

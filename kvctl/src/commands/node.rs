@@ -25,7 +25,7 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Command {
-    /// List the nodes.
+    /// List the nodes, with the replicas that the ring assigns to them.
     Ls,
     /// Show one node in detail.
     Show {

@@ -110,7 +110,7 @@ fn who_applies_a_plan_is_told_what_becomes_of_the_last_one() {
     }
     draft["preview"]["cancels"] = json!(1);
     fake.answers(PLAN, &draft);
-    assert!(fake.prints(&["plan", "show"]).contains("Plan 1, which is in progress, is cancelled"));
+    assert!(fake.prints(&["plan", "show"]).contains("Plan 1 is running and will be cancelled"));
 }
 
 #[test]

@@ -61,10 +61,10 @@ pub fn draft() -> Value {
 const SHOWN: &str = "\
 staged       join n4 in zone z1
 applies to   ring epoch 1, plan digest 18a2ac9a0637f81fc4325fbf0fc53ca1
-transfers    8 replicas to move (fewest possible: 8), about 8.00 MiB
+transfers    8 replicas to move (fewest possible: 8), with about 8.00 MiB of user data
 primaries    4 to change (fewest possible: 3)
 duration     about 2 s
-imbalance    replicas 1.00 -> 1.50, primaries 1.00 -> 1.00 (1.00 is even)
+imbalance    replicas 1.00 -> 1.50, primaries 1.00 -> 1.00 (fullest node / average)
 redundancy   3 replicas in 3 zones, tolerates the loss of any one zone
 
 NODE  ZONE  REPLICAS  PRIMARIES  DATA               FREE DISK AFTER
@@ -76,7 +76,7 @@ n1    n4  8         8.00 MiB
 
 warning      zone z2 holds more (uneven-zones)
 warning      no response from n3, so the sizes above may be too low
-warning      the redundancy above counts replicas on nodes that do not respond
+warning      redundancy is lower than shown until all nodes respond
 during plan  any one node can fail without interrupting the service
 ";
 
@@ -304,8 +304,8 @@ fn plans_and_moves_are_listed_with_their_progress() {
     let moves = [a_move(5, "copying", Some("copying")), a_move(6, "pending", Some("pending"))];
     fake.answers(MIGRATIONS, &json!({ "plans": [a_plan("moving", &moves)] }));
     let want = "\
-PLAN  PHASE   EPOCH  APPLIED               MOVES DONE  CHANGES
-3     moving  -      2023-11-14T22:13:20Z  0/2         join n4 in zone z1
+PLAN  PHASE   EPOCH  APPLIED               MOVED  CHANGES
+3     moving  -      2023-11-14T22:13:20Z  0/2    join n4 in zone z1
 ";
     assert_eq!(fake.prints(&["migrate", "ls"]), want);
     let shown = fake.prints(&["migrate", "show", "3"]);

@@ -136,7 +136,7 @@ fn at_risk(
         (0, 0) if partitions.read_only > 0 => {
             "nothing more; reads continue even if any one node or zone fails".to_owned()
         }
-        (0, 0) => "nothing; the cluster tolerates the loss of any one node or zone".to_owned(),
+        (0, 0) => "nothing; all partitions stay available if any one node or zone fails".to_owned(),
         (0, _) => format!("{} if {zone} fails", stopped(of_a_zone)),
         (_, _) if of_a_zone > of_a_node => {
             format!("{} if {node} fails; {of_a_zone} if {zone}", stopped(of_a_node))

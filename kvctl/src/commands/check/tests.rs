@@ -239,7 +239,7 @@ fn a_move_without_a_comparison_fails_unless_a_later_plan_speaks_for_its_partitio
         plan(id, "finished", json!([a_move(partition, "done", is_compared)]))
     };
     let taken_back = told(&[finished(2, 5, true), finished(1, 5, false)]);
-    assert_eq!(seen(&digests(&taken_back)), (Verdict::Pass, "all replicas matched after 1 move"));
+    assert_eq!(seen(&digests(&taken_back)), (Verdict::Pass, "checksums match for 1 moved replica"));
     let forgotten = told(&[finished(2, 6, true), finished(1, 5, false)]);
     assert_eq!(
         seen(&digests(&forgotten)),
@@ -250,23 +250,17 @@ fn a_move_without_a_comparison_fails_unless_a_later_plan_speaks_for_its_partitio
 #[test]
 fn moves_that_were_not_compared_yet_are_not_said_to_agree() {
     let none = digests(&Migrations::default());
-    assert_eq!(
-        seen(&none),
-        (Verdict::Pass, "no replicas have moved, so there are no checksums to compare")
-    );
+    assert_eq!(seen(&none), (Verdict::Pass, "no replicas have moved yet"));
     let moving = told(&[plan(1, "moving", json!([a_move(5, "copying", false)]))]);
     assert_eq!(
         seen(&digests(&moving)),
-        (Verdict::Pass, "checksums have yet to be compared after 1 move")
+        (Verdict::Pass, "checksums are not compared yet for 1 moved replica")
     );
     let half = json!([a_move(5, "serving", true), a_move(6, "serving", false)]);
     let line = digests(&told(&[plan(1, "published", half)]));
     assert_eq!(
         seen(&line),
-        (
-            Verdict::Pass,
-            "checksums matched after 1 move, and have yet to be compared after 1 other move"
-        )
+        (Verdict::Pass, "checksums match for 1 moved replica; 1 not compared yet")
     );
 }
 

@@ -15,7 +15,7 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
         Format::Json => output::json(&told),
         Format::Table if told.plans.is_empty() => output::text("no plans\n"),
         Format::Table => {
-            let columns = ["plan", "phase", "epoch", "applied", "moves done", "changes"];
+            let columns = ["plan", "phase", "epoch", "applied", "moved", "changes"];
             let rows = told.plans.iter().map(row).collect();
             output::text(&globals.text_table(&columns, rows))
         }

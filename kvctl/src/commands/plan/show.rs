@@ -43,7 +43,7 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
         entry(
             "transfers",
             &format!(
-                "{} replicas to move (fewest possible: {}), about {}",
+                "{} replicas to move (fewest possible: {}), with about {} of user data",
                 preview.copies_moved,
                 preview.copies_moved_min,
                 bytes(preview.bytes_moved)
@@ -60,7 +60,7 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
         entry(
             "imbalance",
             &format!(
-                "replicas {:.2} -> {:.2}, primaries {:.2} -> {:.2} (1.00 is even)",
+                "replicas {:.2} -> {:.2}, primaries {:.2} -> {:.2} (fullest node / average)",
                 before.copies_max_over_mean,
                 after.copies_max_over_mean,
                 before.primaries_max_over_mean,

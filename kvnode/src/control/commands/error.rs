@@ -41,6 +41,15 @@ pub enum CommandError {
         /// The name.
         name: NodeName,
     },
+    /// A member is to be replaced by a new node of its name, but is not down.
+    #[error(
+        "{name} is up, or was until a few seconds ago, so there is no dead {name} to replace; if it \
+         was just stopped, try again"
+    )]
+    NotLost {
+        /// The name.
+        name: NodeName,
+    },
     /// Not every node supports a newer feature level.
     #[error("not all nodes are upgraded; outdated or not responding: {}", listed(nodes))]
     NotUpgraded {

@@ -459,7 +459,7 @@ fn replace_lost(view: &View, name: &NodeName) -> Result<Change, CommandError> {
     match view.state.successor(old) {
         Some(new) => Ok(Change::ReplaceLost { old, new: spec(view, new)? }),
         None if returned(&view.state, &[Change::Remove(old)]).is_some() => {
-            Err(ClusterRefusal::NotDown { node: old }.into())
+            Err(CommandError::NotLost { name: name.clone() })
         }
         None => Err(CommandError::NoReplacement { name: name.clone() }),
     }

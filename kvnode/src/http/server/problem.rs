@@ -141,6 +141,10 @@ pub fn of_order(error: &CommandError, view: Option<&View>) -> Refusal {
         CommandError::Replaceable { name } => {
             broken("already-member").with_hint(format!("kvctl replace {name}"))
         }
+        CommandError::NotLost { name } => broken("live-node").with_hint(format!(
+            "`kvctl migrate ls` shows whether {name} has already been replaced; to replace a live \
+             node, start another node, then `kvctl replace {name} NEW`"
+        )),
         CommandError::NoReplacement { name: _ } => problem(ProblemCode::NoSuchNode),
         CommandError::NoPlan => problem(ProblemCode::NoSuchPlan).with_hint("kvctl migrate ls"),
         CommandError::Stale(_) => problem(ProblemCode::StalePlan).with_hint("kvctl plan show"),

@@ -292,7 +292,8 @@ async fn a_dead_member_gives_way_to_a_new_node_of_its_name() {
     let operator = Operator::new().await;
     let replace = json!({ "change": "replace", "old": "n2", "new": "n2" });
     let live = (409, "plan-refused", Some("live-node"));
-    operator.stage_refused(replace.clone(), live).await;
+    let problem = operator.stage_refused(replace.clone(), live).await;
+    assert!(problem["hint"].as_str().unwrap().contains("already been replaced"), "{problem}");
     let health = vec![(NodeId::from_u128(2), Health::Down)];
     operator.order(ClusterCommand::SetHealth(health)).await;
     operator.stage_refused(replace.clone(), (404, "no-such-node", None)).await;

@@ -60,7 +60,7 @@ fn said(down: &[u128]) -> (String, String, Option<String>, usize) {
 fn each_situation_has_its_sentences_and_each_dead_node_its_alarm() {
     let (now, at_risk, next, alarms) = said(&[]);
     assert_eq!(now, "all N partitions");
-    assert_eq!(at_risk, "nothing; the cluster tolerates the loss of any one node or zone");
+    assert_eq!(at_risk, "nothing; all partitions stay available if any one node or zone fails");
     assert_eq!((next, alarms), (None, 0));
 
     let (now, at_risk, next, alarms) = said(&[4]);
