@@ -61,10 +61,12 @@ pub fn draft() -> Value {
 const SHOWN: &str = "\
 staged       join n4 in zone z1
 applies to   ring epoch 1, plan digest 18a2ac9a0637f81fc4325fbf0fc53ca1
-transfers    8 replicas to move (fewest possible: 8), with about 8.00 MiB of user data
+transfers    8 replicas to move (fewest possible: 8), with about 8.00 MiB of
+             user data
 primaries    4 to change (fewest possible: 3)
 duration     about 2 s
-imbalance    replicas 1.00 -> 1.50, primaries 1.00 -> 1.00 (fullest node / average)
+imbalance    replicas 1.00 -> 1.50, primaries 1.00 -> 1.00 (fullest node /
+             average)
 redundancy   3 replicas in 3 zones, tolerates the loss of any one zone
 
 NODE  ZONE  REPLICAS  PRIMARIES  DATA               FREE DISK AFTER
