@@ -487,7 +487,8 @@ fn alarms(status: &ClusterStatus) -> Line {
         (verdict, format!("{}: {}", alarm.code, alarm.detail))
     };
     let complaints: Vec<_> = untold.map(complaint).collect();
-    let fine = if status.alarms.is_empty() { "none" } else { "none besides those above" };
+    let fine =
+        if status.alarms.is_empty() { "none" } else { "only for nodes that are down or full" };
     Line::new("alarms", &complaints, fine)
 }
 

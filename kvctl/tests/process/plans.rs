@@ -65,8 +65,7 @@ transfers    8 replicas to move (fewest possible: 8), with about 8.00 MiB of
              user data
 primaries    4 to change (fewest possible: 3)
 duration     about 2 s
-imbalance    replicas 1.00 -> 1.50, primaries 1.00 -> 1.00 (fullest node /
-             average)
+imbalance    max-to-mean ratio: replicas 1.00 -> 1.50, primaries 1.00 -> 1.00
 redundancy   3 replicas in 3 zones, tolerates the loss of any one zone
 
 NODE  ZONE  REPLICAS  PRIMARIES  DATA               FREE DISK AFTER
@@ -78,7 +77,7 @@ n1    n4  8         8.00 MiB
 
 warning      zone z2 holds more (uneven-zones)
 warning      no response from n3, so the sizes above may be too low
-warning      redundancy is lower than shown until all nodes respond
+warning      the `redundancy` line holds only once all nodes are up
 during plan  any one node can fail without interrupting the service
 ";
 

@@ -136,7 +136,8 @@ impl Evictor {
 fn explain(rule: &str, reason: String) -> String {
     match rule {
         "redundancy" | "zone-cover" => {
-            "its zone has no other node that can take over its replicas".to_owned()
+            "the dead node's zone has no other node in the ring to take over its replicas"
+                .to_owned()
         }
         _ => reason,
     }

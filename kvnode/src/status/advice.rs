@@ -149,7 +149,7 @@ fn restart(
         _ if !availability.is_full || down.len() > 1 => start,
         NodeStage::Member if is_displaced => {
             format!(
-                "a new node has started at the address of {name}: to use it instead, run `kvctl replace {name} --now`; if that fails, check its log"
+                "a node with a different data directory runs at {name}'s address: to rebuild {name}'s replicas on it, run `kvctl replace {name} --now`; if that fails, check that node's log"
             )
         }
         NodeStage::Member => format!(

@@ -60,7 +60,7 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
         entry(
             "imbalance",
             &format!(
-                "replicas {:.2} -> {:.2}, primaries {:.2} -> {:.2} (fullest node / average)",
+                "max-to-mean ratio: replicas {:.2} -> {:.2}, primaries {:.2} -> {:.2}",
                 before.copies_max_over_mean,
                 after.copies_max_over_mean,
                 before.primaries_max_over_mean,
