@@ -96,8 +96,8 @@ impl PlanPreview {
         });
         let ended = self.ends_rollback_of.map(|plan| {
             format!(
-                "The grace period of plan {plan} ends: its old replicas are deleted, and it can \
-                 no longer be rolled back."
+                "Applying this plan ends the grace period of plan {plan} and deletes its old \
+                 replicas. Plan {plan} can then no longer be rolled back."
             )
         });
         cancelled.into_iter().chain(ended).collect()

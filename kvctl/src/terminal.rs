@@ -54,8 +54,15 @@ pub fn draw(line: &str) {
         return;
     };
     let columns = size(io::stderr()).map_or(COLUMNS_DEFAULT, |size| size.columns);
-    *last = line.chars().take(columns.saturating_sub(COLUMNS_FREE)).collect();
+    *last = whole_words(line, columns.saturating_sub(COLUMNS_FREE)).to_owned();
     say(&format!("\r{last}\x1b[K"));
+}
+
+/// The start of a line that fits into so many columns. Only a first word that is too long is cut.
+fn whole_words(line: &str, columns: usize) -> &str {
+    let Some((end, next)) = line.char_indices().nth(columns) else { return line };
+    let end = if next == ' ' { end } else { line[..end].rfind(' ').unwrap_or(end) };
+    line[..end].trim_end_matches([' ', ','])
 }
 
 /// Prints a line to stderr, above the one that changes.
@@ -76,4 +83,15 @@ pub fn close() {
 /// At once, so that nothing flickers. With stderr gone there is nobody to tell.
 fn say(text: &str) {
     let _ = io::stderr().write_all(text.as_bytes());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::whole_words;
+
+    #[test]
+    fn a_long_line_ends_with_a_whole_word() {
+        let shown = [3, 10, 15, 16].map(|columns| whole_words("täken 3, 9 s ago", columns));
+        assert_eq!(shown, ["täk", "täken 3, 9", "täken 3, 9 s", "täken 3, 9 s ago"]);
+    }
 }

@@ -239,7 +239,10 @@ async fn serve_until_stopped(
             return Err(Failure::Fenced(Box::new(fenced), config.data_dir.clone()));
         }
         () = node.departed() => {
-            tracing::info!("stopping: this node has left its cluster");
+            tracing::info!(
+                "stopping: this node has left its cluster; to add it again, start it with an empty \
+                 data directory and run `kvctl join`"
+            );
             warn_of_replicas_left(&node);
             tokio::select! {
                 () = node.give_space_back() => {}

@@ -162,13 +162,13 @@ async fn a_node_that_comes_and_goes_moves_nothing_and_without_a_place_for_copies
         if is_told { Ok(text) } else { Err(text) }
     })
     .await?;
-    ensure!(told.contains("n3") && told.contains("kvctl join"), "{told}");
-    ensure!(told.contains("has no other node"), "{told}");
+    ensure!(told.contains("`kvctl replace n3 SPARE --now`"), "{told}");
+    ensure!(told.contains("has no other active node"), "{told}");
     cluster.add_spare("z3").await?;
     wait_for("the alarm to name the spare", READY_DEADLINE, async || {
         let check = kvctl(&cluster, &["check"]).await.map_err(|error| error.to_string())?;
         let text = String::from_utf8_lossy(&check.stdout).into_owned();
-        text.contains("`kvctl join n4 --now`. Automatic").then_some(()).ok_or(text)
+        text.contains("`kvctl replace n3 n4 --now`. Automatic").then_some(()).ok_or(text)
     })
     .await?;
     ensure!(plans(&cluster, 0).await?.is_empty(), "nobody can take the copies");

@@ -462,7 +462,7 @@ fn disks(status: &ClusterStatus) -> Line {
 /// How many nodes a statement is about, if it is not about all.
 fn on_those_that_answer(status: &ClusterStatus) -> String {
     match (answers(status).count(), status.nodes.len()) {
-        (heard, all) if heard < all => format!(", on the {heard} of {all} nodes that responded"),
+        (heard, all) if heard < all => format!(" ({heard} of {all} nodes responded)"),
         _ => String::new(),
     }
 }
@@ -487,8 +487,7 @@ fn alarms(status: &ClusterStatus) -> Line {
         (verdict, format!("{}: {}", alarm.code, alarm.detail))
     };
     let complaints: Vec<_> = untold.map(complaint).collect();
-    let fine =
-        if status.alarms.is_empty() { "none" } else { "only for nodes that are down or full" };
+    let fine = if status.alarms.is_empty() { "none" } else { "none except node-down or disk-full" };
     Line::new("alarms", &complaints, fine)
 }
 

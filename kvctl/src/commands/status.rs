@@ -193,9 +193,7 @@ fn plan_lines(status: &ClusterStatus) -> String {
     let paused = if plan.paused { ", paused" } else { "" };
     let describe = |(stage, count): (&MoveStage, &u32)| match stage {
         MoveStage::Blocked if plan.grace_ends_at.is_some() => {
-            format!(
-                "{count} serving but unable to delete the old replica yet (see `kvctl migrate why`)"
-            )
+            format!("{count} serving, with clean-up blocked (see `kvctl migrate why`)")
         }
         _ => format!("{count} {stage}"),
     };

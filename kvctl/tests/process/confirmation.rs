@@ -103,7 +103,7 @@ fn who_applies_a_plan_is_told_what_becomes_of_the_last_one() {
     for said in [shown, asked, told] {
         let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
         assert!(
-            said.contains("grace period of plan 2 ends")
+            said.contains("ends the grace period of plan 2")
                 && said.contains("no longer be rolled back"),
             "{said}"
         );

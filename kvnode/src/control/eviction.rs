@@ -110,20 +110,22 @@ impl Evictor {
             |node: &NodeId| state.successor(*node).is_some_and(|it| !state.is_down(it));
         let spare = nodes.iter().find_map(|node| spare_beside(view, *node));
         let spare = spare.map_or("SPARE".to_owned(), |spare| name_of(view, spare));
-        let join = format!("`kvctl join {spare} --now`");
         let is_barred = nodes.iter().any(|node| state.is_barred(*node));
         let lost = if is_barred { "will not come back" } else { "has been down for too long" };
         let blocked = format!("Automatic repair is blocked: {reason}");
         let help = match nodes.iter().find(|node| is_replaced(node)) {
             // The reason is from the last attempt, which may have been before the replacement registered.
             Some(node) => format!(
-                "Its replacement has registered: run `kvctl replace {} --now`",
+                "Its replacement has registered. If the repair does not start within a minute, run \
+                 `kvctl replace {} --now`",
                 name_of(view, *node)
             ),
-            None if is_barred => format!("Join a spare with {join}. {blocked}"),
-            None => {
-                format!("Restart {names}, or join a spare in the same zone with {join}. {blocked}")
-            }
+            None if is_barred => format!("Join a spare with `kvctl join {spare} --now`. {blocked}"),
+            None if nodes.len() > 1 => format!("Restart or replace them. {blocked}"),
+            None => format!(
+                "Restart it, or replace it with a spare in the same zone: `kvctl replace {names} \
+                 {spare} --now`. {blocked}"
+            ),
         };
         let detail = format!("{names} {lost}. {help}");
         if self.alarms.set_standing(Standing::Unrepaired, Some(detail.clone())) {
@@ -136,8 +138,7 @@ impl Evictor {
 fn explain(rule: &str, reason: String) -> String {
     match rule {
         "redundancy" | "zone-cover" => {
-            "the dead node's zone has no other node in the ring to take over its replicas"
-                .to_owned()
+            "the zone has no other active node, and spares are not used automatically".to_owned()
         }
         _ => reason,
     }

@@ -149,7 +149,7 @@ fn restart(
         _ if !availability.is_full || down.len() > 1 => start,
         NodeStage::Member if is_displaced => {
             format!(
-                "a node with a different data directory runs at {name}'s address: to rebuild {name}'s replicas on it, run `kvctl replace {name} --now`; if that fails, check that node's log"
+                "the node at {name}'s address has a new data directory: if it is {name}'s replacement, run `kvctl replace {name} --now`"
             )
         }
         NodeStage::Member => format!(

@@ -216,8 +216,8 @@ fn risks(view: &View, plan: &RingPlan) -> Vec<String> {
     if !targets.is_empty() {
         let targets = any_of(targets);
         risks.push(format!(
-            "if {targets} fails before it takes over, the plan stalls and clients are unaffected; \
-             `kvctl migrate cancel` cancels it"
+            "if {targets} fails before it takes over, the plan stalls, but clients are unaffected; \
+             you can then run `kvctl migrate cancel`"
         ));
     }
     risks

@@ -210,12 +210,15 @@ fn tell(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure> {
         ));
     }
     if let (End::Serves, Some(at)) = (end, plan.grace_ends_at) {
-        let evicted = if plan.can_roll_back { "" } else { ", unless their node is evicted" };
-        note(&format!("Old replicas are kept until {}{evicted}.", output::utc(at)));
+        let at = output::utc(at);
         if plan.can_roll_back {
+            note(&format!("Old replicas are kept until {at}."));
             note("Run `kvctl migrate rollback` to return to the previous ring.");
+            note("Run `kvctl migrate end-grace` to delete the old replicas now.");
+        } else {
+            note(&format!("The grace period ends at {at}."));
+            note("Run `kvctl migrate end-grace` to end it now.");
         }
-        note("Run `kvctl migrate end-grace` to delete the old replicas now.");
     }
     Ok(())
 }

@@ -44,7 +44,7 @@ pub enum CommandError {
     /// A member is to be replaced by a new node of its name, but is not down.
     #[error(
         "{name} is up, or was until a few seconds ago, so there is no dead {name} to replace; if it \
-         was just stopped, try again"
+         was just stopped, try again; if it is a spare, run `kvctl join {name} --now`"
     )]
     NotLost {
         /// The name.

@@ -257,6 +257,6 @@ fn a_node_that_was_restarted_with_an_empty_directory_is_not_to_be_restarted() {
     reports
         .values_mut()
         .for_each(|it| it.unreachable = [(NodeId::from_u128(4), reason.clone())].into());
-    let next = "a node with a different data directory runs at n4's address: to rebuild n4's replicas on it, run `kvctl replace n4 --now`; if that fails, check that node's log";
+    let next = "the node at n4's address has a new data directory: if it is n4's replacement, run `kvctl replace n4 --now`";
     assert_eq!(status(&view, &reports).hint.as_deref(), Some(next));
 }
