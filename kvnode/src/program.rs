@@ -240,8 +240,8 @@ async fn serve_until_stopped(
         }
         () = node.departed() => {
             tracing::info!(
-                "stopping: this node has left its cluster; to add it again, start it with an empty \
-                 data directory and run `kvctl join`"
+                "stopping: this node has left its cluster; to add it again, start it with a new, \
+                 empty data directory and run `kvctl join`"
             );
             warn_of_replicas_left(&node);
             tokio::select! {
