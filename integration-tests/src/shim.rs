@@ -70,6 +70,8 @@ pub enum Fault {
     FailFromThenOn(Calls),
     /// The process is killed before a sync.
     Kill,
+    /// All writes from then on fail with ENOSPC.
+    NoSpace,
 }
 
 impl Shim {
@@ -129,6 +131,7 @@ impl Shim {
             Fault::FailOnce(calls) => (0_u32, calls),
             Fault::FailFromThenOn(calls) => (1, calls),
             Fault::Kill => (2, Calls::Syncs),
+            Fault::NoSpace => (3, Calls::Writes),
         };
         let directory = format!("{}\0", directory.canonicalize()?.display());
         self.set(name, DIRECTORY_AT, directory.as_bytes())?;

@@ -7,9 +7,12 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use rocksdb::WriteBatch;
+
 use super::database::Database;
 use super::error::{OpenError, StorageError, chain};
 use super::fatal::start_anew;
+use super::options;
 use super::stats::FLUSH_BYTES_MIN;
 
 /// The most free bytes that are waited for before the store is opened again. It needs room for what its memtables hold.
@@ -19,30 +22,51 @@ const RECOVERY: Duration = Duration::from_secs(12);
 /// Between two looks at the disk.
 const PAUSE: Duration = Duration::from_millis(100);
 
+/// A period in which the store rejects writes for lack of space.
+#[derive(Debug, Default)]
+pub(super) struct Outage {
+    has_begun: bool,
+    room_since: Option<Instant>,
+}
+
+impl Outage {
+    /// Takes the result of a write, and returns whether it failed for lack of space. Restarts the node if the store
+    /// does not resume although there is space.
+    fn continues<T>(&mut self, database: &Database, result: &Result<T, StorageError>) -> bool {
+        // Writers that follow the one that met the full disk get the second error.
+        if !result.as_ref().is_err_and(|it| it.is_out_of_space() || it.is_of_an_earlier_one()) {
+            *self = Self::default();
+            return false;
+        }
+        if !std::mem::replace(&mut self.has_begun, true) {
+            tracing::warn!("the disk has no free space at all: waiting for space");
+        }
+        if available(database.path()) < ROOM_MAX.min(database.unflushed_bytes() + FLUSH_BYTES_MIN) {
+            self.room_since = None;
+        } else if self.room_since.get_or_insert_with(Instant::now).elapsed() > RECOVERY {
+            start_anew();
+        }
+        true
+    }
+
+    /// Checks that the store accepts writes. A flush or a deletion can stop it too, and the core does not notice that
+    /// while it only waits for snapshots.
+    pub fn probe(&mut self, database: &Database) {
+        let probed = database.inner.db.write_opt(WriteBatch::default(), &options::probe());
+        self.continues(database, &probed.map_err(StorageError::engine("probing the store")));
+    }
+}
+
 /// Writes, and where the disk has no room at all waits until it has.
 pub(super) fn write<T>(
     database: &Database,
     mut write: impl FnMut() -> Result<T, StorageError>,
 ) -> Result<T, StorageError> {
-    let mut room_since = None;
-    let mut waits = false;
+    let mut outage = Outage::default();
     loop {
-        match write() {
-            // The second is what whoever comes after the one hears who met the full disk.
-            Err(error) if error.is_out_of_space() || error.is_of_an_earlier_one() => {}
-            done => return done,
-        }
-        if !std::mem::replace(&mut waits, true) {
-            tracing::warn!("the disk has no free space at all: waiting for space");
-        }
-        match available(database.path())
-            >= ROOM_MAX.min(database.unflushed_bytes() + FLUSH_BYTES_MIN)
-        {
-            true if room_since.get_or_insert_with(Instant::now).elapsed() > RECOVERY => {
-                start_anew()
-            }
-            true => {}
-            false => room_since = None,
+        let result = write();
+        if !outage.continues(database, &result) {
+            return result;
         }
         std::thread::sleep(PAUSE);
     }

@@ -91,6 +91,8 @@ pub(super) fn database(
     let mut options = Options::default().get_options_from_string("track_and_verify_wals=true")?;
     // Otherwise each log file takes the size of the largest memtable from its start: hundreds of MiB on an empty node.
     options = options.get_options_from_string("allow_fallocate=false")?;
+    // All data is in the log, but after a probe RocksDB assumes that some is not.
+    options = options.get_options_from_string("avoid_flush_during_shutdown=true")?;
     // Only a directory that was empty gets a database: a missing CURRENT file is damage.
     options.create_if_missing(create);
     options.create_missing_column_families(create);
@@ -297,6 +299,14 @@ pub(super) fn write() -> WriteOptions {
     let mut options = WriteOptions::default();
     options.set_sync(false);
     options.disable_wal(false);
+    options
+}
+
+/// For an empty batch that only shows whether the store accepts writes. It leaves the disk alone.
+pub(super) fn probe() -> WriteOptions {
+    let mut options = WriteOptions::default();
+    options.disable_wal(true);
+    options.set_no_slowdown(true);
     options
 }
 

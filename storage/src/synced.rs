@@ -17,6 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::database::Database;
 use super::keys::Family;
 use super::manifest;
+use super::no_room::Outage;
 use super::wal::{self, Position};
 
 /// The files of the marks.
@@ -73,7 +74,7 @@ impl Database {
     }
 }
 
-/// The thread that moves the mark. It ends when this is dropped.
+/// The thread that moves the mark, and checks that the store accepts writes. It ends when this is dropped.
 pub(super) struct Marker {
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
@@ -83,7 +84,9 @@ impl Marker {
     pub fn spawn(database: Database) -> io::Result<Self> {
         let (stop, stopped) = bounded(0);
         let thread = std::thread::Builder::new().name("sync-mark".to_owned()).spawn(move || {
+            let mut outage = Outage::default();
             while stopped.recv_timeout(MARK_EVERY) == Err(RecvTimeoutError::Timeout) {
+                outage.probe(&database);
                 database.sync_and_mark();
             }
         })?;

@@ -36,7 +36,7 @@
 #include <unistd.h>
 
 enum call { READ = 1, WRITE = 2, SYNC = 4 };
-enum fault { FAIL_ONCE, FAIL_FROM_THEN_ON, KILL };
+enum fault { FAIL_ONCE, FAIL_FROM_THEN_ON, KILL, NO_SPACE };
 
 struct control {
     _Atomic uint32_t hold;
@@ -87,7 +87,7 @@ static int wait_while_held(void) {
 }
 
 static int failed(void) {
-    errno = EIO;
+    errno = control->fault == NO_SPACE ? ENOSPC : EIO;
     return -1;
 }
 
@@ -220,16 +220,20 @@ size_t(fread_unlocked)(void *to, size_t size, size_t count, FILE *stream) {
     return 0;
 }
 
-/* Of a write that fails, one half arrives. */
+/* Of a write that fails, one half arrives, unless there is no space for it. */
+static size_t torn(size_t bytes) {
+    return control->fault == NO_SPACE ? 0 : bytes / 2;
+}
+
 ssize_t write(int file, const void *from, size_t bytes) {
     int fails = is_struck(WRITE, file);
-    ssize_t written = syscall(SYS_write, file, from, fails ? bytes / 2 : bytes);
+    ssize_t written = syscall(SYS_write, file, from, fails ? torn(bytes) : bytes);
     return fails ? failed() : written;
 }
 
 ssize_t pwrite64(int file, const void *from, size_t bytes, off64_t offset) {
     int fails = is_struck(WRITE, file);
-    ssize_t written = syscall(SYS_pwrite64, file, from, fails ? bytes / 2 : bytes, offset);
+    ssize_t written = syscall(SYS_pwrite64, file, from, fails ? torn(bytes) : bytes, offset);
     return fails ? failed() : written;
 }
 

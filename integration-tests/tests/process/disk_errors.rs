@@ -1,4 +1,4 @@
-//! Disks whose reads or writes fail with EIO, and work again later.
+//! Disks whose reads or writes fail, and work again later.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,10 +8,12 @@ use integration_tests::caller::Caller;
 use integration_tests::cluster::{Cluster, ClusterOptions, Node, READY_DEADLINE};
 use integration_tests::history::{Call, Outcome};
 use integration_tests::ledger::Ledger;
-use integration_tests::plans::{PLAN_DEADLINE, kvctl_ok, wait_check};
+use integration_tests::plans::{PLAN_DEADLINE, kvctl, kvctl_ok, wait_check};
 use integration_tests::shim::{Calls, Fault, Shim};
 use integration_tests::wait::wait_for;
 use storage::EXIT_STORE_FAILED;
+
+use crate::larger_than_memory::metric;
 
 const KEYS: u64 = 40;
 const VICTIM: usize = 1;
@@ -63,6 +65,35 @@ async fn a_node_whose_reads_fail_gives_no_wrong_answer_and_recovers_with_its_dis
         println!("{fault:?}, {reader:?}: {}", told.unwrap_or("the read was tried again"));
     }
     ensure!(node.log().contains(EIO), "it did not say what was wrong");
+    all_is_well(cluster, &ledger).await
+}
+
+/// A node that waits for snapshots has nothing to write either, and cannot install them until its store resumes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_runs_out_of_space_in_a_flush_resumes_without_a_client_write()
+-> anyhow::Result<()> {
+    let (shim, cluster, ledger) = start().await?;
+    let node = cluster.node(VICTIM);
+    let files = node.data_dir.join("db");
+    let count = |extension: &str| {
+        let files = std::fs::read_dir(&files).into_iter().flatten().flatten();
+        files.filter(|file| file.path().extension().is_some_and(|it| it == extension)).count()
+    };
+    wait_for("the partitions to sleep", READY_DEADLINE, async || {
+        match metric(&cluster, VICTIM, "ringkv_replicas_awake").await {
+            Ok(awake) if awake <= 1.0 => Ok(()),
+            other => Err(format!("{other:?} are awake")),
+        }
+    })
+    .await?;
+    let tables = count("sst");
+    shim.arm(&node.name, &files, Fault::NoSpace, 0)?;
+    kvctl(&cluster, &["compact", &node.name]).await?;
+    ensure!(shim.disarm(&node.name)?, "no write failed, so nothing was shown");
+    wait_for("the flush", PLAN_DEADLINE, async || {
+        (count("sst") > tables).then_some(()).ok_or_else(|| node.log())
+    })
+    .await?;
     all_is_well(cluster, &ledger).await
 }
 

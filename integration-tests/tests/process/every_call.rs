@@ -158,6 +158,7 @@ fn strike(shim: &Shim, fault: Fault, after: u32, random: &mut SmallRng) -> anyho
     let said = String::from_utf8_lossy(&ended.stderr);
     let is_expected = match fault {
         Fault::Kill => ended.status.code().is_none(),
+        Fault::NoSpace => false,
         Fault::FailOnce(_) | Fault::FailFromThenOn(_) => {
             ended.status.code() == Some(storage::EXIT_STORE_FAILED)
                 && said.contains("Input/output error")

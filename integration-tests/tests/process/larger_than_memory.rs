@@ -84,7 +84,7 @@ async fn check_large(cluster: &Cluster, numbers: impl Iterator<Item = u64>) -> a
 }
 
 /// The sum over all series of a metric whose lines start with `name`.
-async fn metric(cluster: &Cluster, node: usize, name: &str) -> anyhow::Result<f64> {
+pub async fn metric(cluster: &Cluster, node: usize, name: &str) -> anyhow::Result<f64> {
     let text = String::from_utf8(cluster.ask(node, "/metrics").await?)?;
     let lines = text.lines().filter(|line| line.starts_with(name));
     Ok(lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum())
