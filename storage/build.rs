@@ -1,10 +1,15 @@
-//! Compiles the two calls that RocksDB's C API lacks, against the headers of the RocksDB that is linked.
+//! Compiles what RocksDB's C API lacks, against the headers of the RocksDB that is linked.
 
 fn main() {
-    const SOURCE: &str = "src/compaction/rate.cc";
-    println!("cargo:rerun-if-changed={SOURCE}");
+    const SOURCES: [&str; 2] = ["src/compaction/rate.cc", "src/memtable.cc"];
+    SOURCES.iter().for_each(|source| println!("cargo:rerun-if-changed={source}"));
     let sources = std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR").expect("librocksdb-sys sets it");
     let mut build = cc::Build::new();
     build.cpp(true).std("c++20").flag("-include").flag("cstdint").warnings(false);
-    build.include(format!("{sources}/rocksdb/include")).file(SOURCE).compile("ringkv_rate");
+    // RocksDB's internal headers need the definitions that the library is compiled with.
+    for name in ["NDEBUG", "OS_LINUX", "ROCKSDB_PLATFORM_POSIX", "HAVE_UINT128_EXTENSION"] {
+        build.define(name, None);
+    }
+    build.includes([format!("{sources}/rocksdb"), format!("{sources}/rocksdb/include")]);
+    build.files(SOURCES).compile("ringkv_rocksdb");
 }

@@ -46,8 +46,6 @@ impl fmt::Display for Family {
 pub const DATA_PREFIX_BYTES: usize = 12;
 /// Bytes of a key of `log`.
 pub const LOG_KEY_BYTES: usize = 12;
-/// Bytes of a key of `log` that name the group.
-pub const LOG_GROUP_BYTES: usize = 4;
 /// Bytes of a key of `meta` that belongs to a group.
 pub const META_GROUP_KEY_BYTES: usize = 5;
 

@@ -26,6 +26,7 @@ mod identity;
 pub mod keys;
 mod log;
 mod manifest;
+mod memtable;
 mod new_cluster;
 mod no_room;
 mod notes;

@@ -15,6 +15,7 @@ use rocksdb::{
 };
 
 use super::keys::{self, Family};
+use super::memtable;
 
 /// What an operator may set about the store.
 #[derive(Clone, Debug)]
@@ -150,12 +151,11 @@ pub(super) fn families(
     Family::ALL
         .into_iter()
         .map(|family| {
-            let options = match family {
-                Family::Data => data(&cache, memtables, level),
+            let mut options = match family {
+                Family::Data => data(&cache, memtables, level)?,
                 Family::Log => log(&cache, memtables),
                 Family::Meta => meta(&cache, memtables),
             };
-            let mut options = options?;
             options.set_disable_auto_compactions(!compacts);
             Ok(ColumnFamilyDescriptor::new(family.name(), options))
         })
@@ -187,8 +187,7 @@ impl MemtableShare {
 }
 
 fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options, rocksdb::Error> {
-    // Neighbours are keys of one partition's generation.
-    let mut options = common(&table(Some(cache), true), Some(keys::DATA_PREFIX_BYTES))?;
+    let mut options = common(&table(Some(cache), true));
     // Below level 0 no file holds records of two installations: one that is swept goes with its
     // files, and a copy finds its place in the lowest level; otherwise either would have files of
     // its neighbours rewritten.
@@ -196,10 +195,7 @@ fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options
         "sst_partitioner_factory={{id=SstPartitionerFixedPrefixFactory;length={}}}",
         keys::DATA_PREFIX_BYTES
     ))?;
-    options.set_write_buffer_size(memtables.one_in(4));
-    // With more data than memory most keys are in no memtable: a filter spares the search, in 2 % of its memory.
-    options.set_memtable_prefix_bloom_ratio(0.02);
-    options.set_memtable_whole_key_filtering(true);
+    memtable::configure(&mut options, memtables.one_in(4), true);
     // lz4 costs less than the reads it saves.
     options.set_compression_type(DBCompressionType::Lz4);
     // A file in which half of some 512 neighbouring keys are tombstones is compacted at once, level by
@@ -217,38 +213,29 @@ fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options
     Ok(options)
 }
 
-fn log(cache: &Cache, memtables: MemtableShare) -> Result<Options, rocksdb::Error> {
-    // Neighbours are entries of one group.
-    let mut options = common(&table(Some(cache), false), Some(keys::LOG_GROUP_BYTES))?;
+fn log(cache: &Cache, memtables: MemtableShare) -> Options {
+    let mut options = common(&table(Some(cache), false));
     // Entries die young: in a large memtable, most are gone before they reach disk. It has to be a single one. With
     // `min_write_buffer_number_to_merge` above 1, RocksDB drops a flush that is requested while another is starting,
     // and whoever requested it waits until more memtables are full.
-    options.set_write_buffer_size((3 * memtables.one_in(8)).min(LOG_MEMTABLE_BYTES_MAX));
+    memtable::configure(&mut options, (3 * memtables.one_in(8)).min(LOG_MEMTABLE_BYTES_MAX), false);
     // Level, not FIFO: FIFO drops files by size, whether their entries are still needed or not.
     // Not compressed: what lives for seconds is not worth the work.
     options.set_compression_type(DBCompressionType::None);
-    Ok(options)
+    options
 }
 
-fn meta(cache: &Cache, memtables: MemtableShare) -> Result<Options, rocksdb::Error> {
-    // Neighbours are the versions of one key.
-    let mut options = common(&table(Some(cache), false), Some(keys::META_GROUP_KEY_BYTES))?;
+fn meta(cache: &Cache, memtables: MemtableShare) -> Options {
+    let mut options = common(&table(Some(cache), false));
     // A few keys per group, overwritten at every turn: a flush writes one of each.
-    options.set_write_buffer_size(memtables.one_in(16));
+    memtable::configure(&mut options, memtables.one_in(16), false);
     options.set_compression_type(DBCompressionType::None);
-    Ok(options)
+    options
 }
 
-/// Options of every column family. Keys that begin with the same `neighbours` bytes are often
-/// written one after another: the memtable remembers for each such prefix where the last one went,
-/// which saves most of the search for the next one's place. The wrapper has no setter for this.
-fn common(table: &BlockBasedOptions, neighbours: Option<usize>) -> Result<Options, rocksdb::Error> {
+/// Options of every column family.
+fn common(table: &BlockBasedOptions) -> Options {
     let mut options = Options::default();
-    if let Some(bytes) = neighbours {
-        options = options.get_options_from_string(format!(
-            "memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.{bytes}"
-        ))?;
-    }
     options.set_block_based_table_factory(table);
     options.set_target_file_size_base(FILE_BYTES);
     options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES);
@@ -260,7 +247,7 @@ fn common(table: &BlockBasedOptions, neighbours: Option<usize>) -> Result<Option
     options.set_max_write_buffer_number(MEMTABLES_MAX);
     options.set_soft_pending_compaction_bytes_limit(PENDING_COMPACTION_SLOWDOWN as usize);
     options.set_hard_pending_compaction_bytes_limit(2 * PENDING_COMPACTION_SLOWDOWN as usize);
-    Ok(options)
+    options
 }
 
 fn table(cache: Option<&Cache>, filter: bool) -> BlockBasedOptions {
@@ -289,7 +276,7 @@ fn table(cache: Option<&Cache>, filter: bool) -> BlockBasedOptions {
 
 /// Options of the files that an installer writes; they become files of `data` as they are.
 pub(super) static INSTALL_FILE: LazyLock<Options> = LazyLock::new(|| {
-    let mut options = common(&table(None, true), None).expect("no option is set by name");
+    let mut options = common(&table(None, true));
     options.set_compression_type(DBCompressionType::Lz4);
     options
 });

@@ -8,6 +8,7 @@ mod damage;
 mod identity;
 mod layout;
 mod manifest;
+mod memtable;
 mod reads;
 mod restart;
 mod snapshots;
