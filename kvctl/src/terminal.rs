@@ -54,15 +54,17 @@ pub fn draw(line: &str) {
         return;
     };
     let columns = size(io::stderr()).map_or(COLUMNS_DEFAULT, |size| size.columns);
-    *last = whole_words(line, columns.saturating_sub(COLUMNS_FREE)).to_owned();
+    *last = whole_clauses(line, columns.saturating_sub(COLUMNS_FREE)).to_owned();
     say(&format!("\r{last}\x1b[K"));
 }
 
-/// The start of a line that fits into so many columns. Only a first word that is too long is cut.
-fn whole_words(line: &str, columns: usize) -> &str {
+/// The start of a line that fits into so many columns. Only a first clause that is too long is cut.
+fn whole_clauses(line: &str, columns: usize) -> &str {
     let Some((end, next)) = line.char_indices().nth(columns) else { return line };
-    let end = if next == ' ' { end } else { line[..end].rfind(' ').unwrap_or(end) };
-    line[..end].trim_end_matches([' ', ','])
+    let is_break = |it| matches!(it, ',' | ';');
+    let start = &line[..end];
+    let clauses = if is_break(next) { Some(end) } else { start.rfind(is_break) };
+    start[..clauses.or_else(|| start.rfind(' ')).unwrap_or(end)].trim_end()
 }
 
 /// Prints a line to stderr, above the one that changes.
@@ -87,11 +89,11 @@ fn say(text: &str) {
 
 #[cfg(test)]
 mod tests {
-    use super::whole_words;
+    use super::whole_clauses;
 
     #[test]
-    fn a_long_line_ends_with_a_whole_word() {
-        let shown = [3, 10, 15, 16].map(|columns| whole_words("täken 3, 9 s ago", columns));
-        assert_eq!(shown, ["täk", "täken 3, 9", "täken 3, 9 s", "täken 3, 9 s ago"]);
+    fn a_long_line_ends_with_a_whole_clause() {
+        let shown = [3, 6, 7, 15, 16].map(|columns| whole_clauses("täken 3, 9 s ago", columns));
+        assert_eq!(shown, ["täk", "täken", "täken 3", "täken 3", "täken 3, 9 s ago"]);
     }
 }

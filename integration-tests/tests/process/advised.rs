@@ -1,4 +1,4 @@
-//! A node is restarted in another zone, and the operator does what `status` says.
+//! A node is restarted in another zone or replaced, and the operator does what `status` says.
 
 use std::sync::Arc;
 
@@ -6,8 +6,11 @@ use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
-use integration_tests::plans::{PLAN_DEADLINE, kvctl_ok, wait_check};
+use integration_tests::plans::{PLAN_DEADLINE, kvctl_ok, wait_check, wait_plan};
 use integration_tests::wait::wait_for;
+use kvapi::plans::{PlanPhase, PlanRecord};
+
+use crate::rivals::wait_ok;
 
 /// Waits until the next step has a command with this word, and runs it.
 async fn take_next_step(cluster: &Cluster, word: &str) -> anyhow::Result<()> {
@@ -49,5 +52,19 @@ async fn a_node_moves_to_another_zone_with_its_data_or_without() -> anyhow::Resu
     ledger.check_everywhere(&cluster).await?;
     let zones = cluster.status(0).await?.redundancy.zones_achieved_min;
     ensure!(zones == 3, "replicas are in {zones} zones");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_next_step_removes_a_dead_node_that_was_replaced_under_another_name()
+-> anyhow::Result<()> {
+    let mut cluster = Cluster::start(ClusterOptions::default()).await?;
+    cluster.node(2).kill()?;
+    cluster.add_spare("z3").await?;
+    wait_ok(&cluster, &["replace", "n3", "n4", "--now", "--yes"]).await?;
+    wait_ok(&cluster, &["migrate", "end-grace", "--yes"]).await?;
+    take_next_step(&cluster, "remove n3").await?;
+    let is_finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
+    wait_plan(&cluster, "the end of the plan", 0, PLAN_DEADLINE, is_finished).await?;
     cluster.finish()
 }

@@ -10,7 +10,7 @@ use crate::histories::{KEYS, count, fill, recover_on, start};
 use crate::identities::{EXIT_FENCED, check_fenced, offline, unfence, wait_alarm, wait_values};
 use crate::offline_backup::{backup, restored};
 
-async fn wait_ok(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<String> {
+pub async fn wait_ok(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<String> {
     wait_for(arguments[0], READY_DEADLINE, async || {
         kvctl_ok(cluster, arguments).await.map_err(|error| format!("{error:#}"))
     })

@@ -309,7 +309,7 @@ fn old_copies(status: &ClusterStatus, ring: &Ring, told: &Migrations) -> Line {
         }
     }
     let fine = match (old, new) {
-        (0, 0) => "none".to_owned(),
+        (0, 0) => format!("none{}", on_those_that_answer(status)),
         (0, new) => format!("none; new replicas in progress: {new}"),
         (old, _) => format!("{old}, kept until the grace period ends"),
     };
@@ -487,7 +487,7 @@ fn alarms(status: &ClusterStatus) -> Line {
         (verdict, format!("{}: {}", alarm.code, alarm.detail))
     };
     let complaints: Vec<_> = untold.map(complaint).collect();
-    let fine = if status.alarms.is_empty() { "none" } else { "none except node-down or disk-full" };
+    let fine = if status.alarms.is_empty() { "none" } else { "no other alarms" };
     Line::new("alarms", &complaints, fine)
 }
 

@@ -36,8 +36,8 @@ fn is_outside_ring(error: &ClientError) -> bool {
 
 async fn remove_at_once(globals: &Globals, node: NodeName, yes: bool) -> Result<(), Failure> {
     let consequence = format!(
-        "{node} is not in the ring and holds no data: it is removed immediately, without a plan, and \
-         cannot join again with its current data directory."
+        "{node} is not in the ring, so removing it needs no plan. Once removed, {node} cannot rejoin \
+         with its current data directory."
     );
     output::confirm(&consequence, yes)?;
     let request = RemoveNodeRequest { node: node.clone() };

@@ -400,7 +400,7 @@ fn orders_and_limits_are_passed_on() {
     });
     fake.answers("GET_v1_admin_migrations_why", &why);
     let want = "plan 3       moving: moves are blocked\n\
-                blocked      2 (partitions 5, 6): copying: the target n4 is down\n\
+                blocked      2 moves (partitions 5, 6): copying: the target n4 is down\n\
                 \x20            try: start n4, or: kvctl migrate cancel\n";
     assert_eq!(fake.prints(&["migrate", "why"]), want);
     assert_eq!(fake.prints(&["migrate", "why", "7"]), "no recent plan moves this partition\n");

@@ -6,7 +6,7 @@ use kvapi::upkeep::TimingStatus;
 use kvcore::cluster::{Health, returned};
 use kvcore::decisions::links::{Links, witness};
 use kvcore::report::{OTHER_NODE, Reports};
-use migration::{Phase, Plan, Stage};
+use migration::{Move, Obstacle, Phase, Plan, Stage};
 use placement::{Change, NodeId, NodeState, Redundancy};
 
 use super::in_maintenance;
@@ -185,6 +185,16 @@ fn given_up(change: &Change) -> Option<NodeId> {
 pub fn plan_step(view: &View, plan: &Plan) -> Option<String> {
     let blocked = plan.moves.iter().any(|moved| matches!(moved.stage, Stage::Blocked { .. }));
     let id = plan.id;
+    let dead_owner = |moved: &Move| match moved.stage {
+        Stage::Blocked { reason: Obstacle::OldOwnerDown(node), .. } => Some(node),
+        _ => None,
+    };
+    if let Some(node) = plan.moves.iter().find_map(dead_owner).filter(|it| can_remove(view, *it)) {
+        let name = name_of(view, node);
+        return Some(format!(
+            "plan {id} cannot finish while {name} is down: restart {name}, or `kvctl remove {name}`"
+        ));
+    }
     match plan.phase {
         _ if blocked => Some(format!("moves of plan {id} are blocked: `kvctl migrate why`")),
         Phase::Moving | Phase::Published { .. } if plan.paused => {

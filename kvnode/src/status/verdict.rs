@@ -131,7 +131,7 @@ fn at_risk(
             "all partitions are already unavailable".to_owned()
         }
         (0, 0) if !cluster_group.stopped_by_node.is_empty() => {
-            format!("membership changes if {} fails", names(&cluster_group.stopped_by_node))
+            format!("the membership service, if {} fails", names(&cluster_group.stopped_by_node))
         }
         (0, 0) if partitions.read_only > 0 => {
             "nothing more; reads continue even if any one node or zone fails".to_owned()

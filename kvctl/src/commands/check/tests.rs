@@ -126,7 +126,7 @@ fn a_dead_node_is_complained_about_once() {
     assert_eq!(replicas(&status, &ring, &Migrations::default()).verdict, Verdict::Pass);
     let line = epochs(&status);
     assert_eq!(seen(&line), (Verdict::Pass, "all nodes that are up have adopted epoch 1"));
-    assert_eq!(seen(&alarms(&status)), (Verdict::Pass, "none except node-down or disk-full"));
+    assert_eq!(seen(&alarms(&status)), (Verdict::Pass, "no other alarms"));
     assert_eq!(partitions(&status).verdict, Verdict::Pass);
     status.availability.partitions_under_replicated = 4;
     let line = replicas(&status, &ring, &Migrations::default());

@@ -139,7 +139,7 @@ fn progress(plan: &PlanRecord) -> String {
     let mut parts = Vec::new();
     let blocked = plan.moves.iter().find(|moved| moved.stage == MoveStage::Blocked);
     if let Some(reason) = blocked.and_then(|it| it.reason.as_deref()) {
-        parts.push(format!("see `kvctl migrate why`: {reason}"));
+        parts.push(format!("see `kvctl migrate why`; {reason}"));
     }
     if plan.phase == PlanPhase::Moving && plan.bytes_total > 0 {
         let copied = amount(plan.bytes_done, plan.bytes_total);
@@ -218,6 +218,7 @@ fn tell(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure> {
         } else {
             note(&format!("The grace period ends at {at}."));
             note("Run `kvctl migrate end-grace` to end it now.");
+            note("If the plan replaced a dead node, run `kvctl remove DEAD_NODE` instead.");
         }
     }
     Ok(())

@@ -41,8 +41,8 @@ fn in_words(told: &WhyAnswer) -> String {
         let named: Vec<String> = cause.partitions.iter().map(ToString::to_string).collect();
         let more = if cause.moves as usize > named.len() { ", ..." } else { "" };
         let named = named.join(", ");
-        let partitions = if cause.moves == 1 { "partition" } else { "partitions" };
-        let waiting = format!("{} ({partitions} {named}{more}): {}", cause.moves, cause.reason);
+        let moves = if cause.moves == 1 { "move (partition" } else { "moves (partitions" };
+        let waiting = format!("{} {moves} {named}{more}): {}", cause.moves, cause.reason);
         text.push_str(&entry(&cause.stage.to_string(), &waiting));
         text.push_str(&tried(&cause.command));
     }
@@ -81,7 +81,7 @@ mod tests {
             ..WhyAnswer::default()
         };
         let want = "plan 3       moving: moves are blocked\n\
-                    blocked      9 (partitions 0, 1, 2, 3, 4, 5, 6, 7, ...): copying: the target n4 is down\n\
+                    blocked      9 moves (partitions 0, 1, 2, 3, 4, 5, 6, 7, ...): copying: the target n4 is down\n\
                     \x20            try: start n4, or: kvctl migrate cancel\n";
         assert_eq!(in_words(&told), want);
     }
