@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvcore::cluster::ClusterState;
+use kvcore::event::Acknowledgements;
 use kvcore::group::{GroupSummary, Role};
 use kvcore::read_gate::ReadTicket;
 use kvcore::{
@@ -43,7 +44,7 @@ pub(crate) enum Happening {
     /// A message arrives.
     Arrival(Parcel),
     /// A sync is complete.
-    Synced { node: usize, incarnation: u64, sync: SyncId, through: u64 },
+    Synced { node: usize, incarnation: u64, sync: SyncId, through: u64, then: Acknowledgements },
     /// The shell tells the core something.
     Tell { node: usize, incarnation: u64, event: Event<u64> },
     /// The shell reads entries for a follower.
@@ -348,9 +349,9 @@ impl World {
                 }
             }
             Happening::Arrival(parcel) => self.arrival(parcel)?,
-            Happening::Synced { node, incarnation, sync, through } => {
+            Happening::Synced { node, incarnation, sync, through, then } => {
                 if self.process(node, incarnation).is_some() {
-                    self.synced(node, sync, through);
+                    self.synced(node, sync, through, then)?;
                 }
             }
             Happening::Tell { node, incarnation, event } => {
@@ -413,14 +414,10 @@ impl World {
             | Happening::RequestArrives { node, .. }
             | Happening::GateRead { node, .. }
             | Happening::FollowerRead { node, .. } => *node,
-            Happening::Synced { node, incarnation, sync, through } => {
+            Happening::Synced { node, through, .. } => {
                 // The kernel completes a sync whether or not the process looks.
-                if let Some(backlog) = &mut self.nodes[*node].backlog {
-                    let (incarnation, sync) = (*incarnation, *sync);
-                    let event = Event::Synced { sync };
-                    backlog.push_back(Happening::Tell { node: *node, incarnation, event });
+                if self.nodes[*node].backlog.is_some() {
                     self.nodes[*node].disk.synced(*through);
-                    return None;
                 }
                 *node
             }

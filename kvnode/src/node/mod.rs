@@ -190,7 +190,8 @@ impl Node {
             database: database.clone(),
             value_bytes_max: config.value_bytes_max,
             // Late enough that few renewals are for nothing, early enough for a slow round.
-            renew_within: lease / 3,
+            // A renewal may wait a tick for others to join it.
+            renew_within: lease / 2,
             counters: Default::default(),
             hot_keys: HotKeys::default(),
             limiter: limiter.clone(),

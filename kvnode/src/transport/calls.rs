@@ -250,6 +250,9 @@ impl CallsTask {
                     return Ok(None);
                 }
             }
+            // tokio runs a woken task right after its waker. Other tasks that are ready go first, to share the frame.
+            tokio::task::yield_now().await;
+            queued.extend(std::iter::from_fn(|| self.queue.try_recv().ok()).take(QUEUE_MAX));
             let bytes = queued.iter().map(|call: &QueuedCall| call.bytes).sum();
             self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             let mut calls = queued.drain(..).peekable();

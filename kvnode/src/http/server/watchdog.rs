@@ -17,6 +17,9 @@ use super::first_line::FirstLine;
 use crate::frontend::limits::ClientLimits;
 use crate::observability::metrics::Closed;
 
+/// Copying a response of up to this size for `send` costs less than the kernel's longer path for `writev`.
+const JOINED_BYTES_MAX: usize = 2048;
+
 /// What happened on a connection so far.
 #[derive(Debug, Default)]
 pub struct Activity {
@@ -155,6 +158,12 @@ impl AsyncWrite for Watched {
         context: &mut Context<'_>,
         buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        let bytes: usize = buffers.iter().map(|buffer| buffer.len()).sum();
+        if bytes <= JOINED_BYTES_MAX {
+            let mut joined = Vec::with_capacity(bytes);
+            buffers.iter().for_each(|buffer| joined.extend_from_slice(buffer));
+            return self.poll_write(context, &joined);
+        }
         let written = Pin::new(&mut self.stream).poll_write_vectored(context, buffers);
         self.note_write(&written);
         written
