@@ -13,11 +13,12 @@ use kvcore::cluster::{
 use kvcore::group::DUE_ROWS_MAX;
 use kvcore::message::PeerMessage;
 use kvcore::partition::{
-    Command, Condition, Need, PartitionDigest, PartitionDigestBuilder, PartitionState, RecordMap,
+    Command, Condition, PartitionDigest, PartitionDigestBuilder, PartitionState, Need,
+    RecordMap,
 };
 use kvcore::snapshot::{BuiltSnapshot, SnapshotManifest};
 use kvcore::storage::{
-    Boot, BootReplica, Progress, ReadError, ReplicaRecord, Store, StoreError, WriteBatch, WriteOp,
+    Boot, BootReplica, Progress, ReplicaRecord, Store, StoreError, ReadError, WriteBatch, WriteOp,
 };
 use kvcore::{
     Core, CoreConfig, Effect, Event, Faults, Generation, GroupId, ReplicaId, Settings, SnapshotId,
@@ -101,14 +102,6 @@ impl Trio {
                     }
                     Err(error) => panic!("a node ends: {error}"),
                 }
-                let mut durable = Vec::new();
-                for effect in effects.extract_if(.., |it| matches!(it, Effect::Sync { .. })) {
-                    let Effect::Sync { sync, acknowledgements } = effect else { continue };
-                    node.inbox.push(Event::Synced { sync, at: self.now });
-                    durable.extend(acknowledgements);
-                }
-                effects
-                    .extend(durable.into_iter().map(|(to, message)| Effect::Send { to, message }));
                 for effect in effects {
                     if let Effect::Send { to, message } = effect {
                         let Some(to) = (0..3).find(|it| node_id(*it) == to) else { continue };
@@ -248,6 +241,7 @@ impl Disk {
     /// Does what a core asks for, at once.
     fn answer(&self, effect: Effect<()>) -> Option<Event<()>> {
         Some(match effect {
+            Effect::Sync { sync } => Event::Synced { sync },
             Effect::FetchEntries { group, low, high, bytes_max: _ } => {
                 let entries = self.log.range((group, low.get())..(group, high.get()));
                 let entries = entries.map(|(_, entry)| entry.clone()).collect();

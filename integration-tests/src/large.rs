@@ -199,13 +199,10 @@ impl Large {
                 let to = usize::try_from(to.as_u128() - 1).expect("a small number");
                 self.after(Duration::ZERO, to, Event::Peer { from, messages: vec![message] });
             }
-            Effect::Sync { sync, acknowledgements } => {
+            Effect::Sync { sync } => {
                 let written = self.nodes[number].disk.written();
                 self.nodes[number].disk.synced(written);
-                self.after(Duration::ZERO, number, Event::Synced { sync, at: self.now });
-                for (to, message) in acknowledgements {
-                    self.carry_out(number, Effect::Send { to, message });
-                }
+                self.after(Duration::ZERO, number, Event::Synced { sync });
             }
             Effect::FetchEntries { group, low, high, bytes_max } => {
                 let entries = self.nodes[number].disk.entries(group, low, high, bytes_max);

@@ -73,8 +73,6 @@ pub enum Event<R> {
     Synced {
         /// The sync.
         sync: SyncId,
-        /// When it ended.
-        at: Time,
     },
     /// Entries that [`Effect::FetchEntries`] asked for.
     EntriesFetched {
@@ -243,8 +241,6 @@ pub enum Effect<R> {
     Sync {
         /// The sync.
         sync: SyncId,
-        /// Send these once the sync is complete, and no earlier.
-        acknowledgements: Acknowledgements,
     },
     /// Read entries from the log and say [`Event::EntriesFetched`].
     FetchEntries {
@@ -473,31 +469,4 @@ pub enum Reply {
     Refused(Refusal),
     /// The outcome cannot be known here any more.
     Unknown,
-}
-
-/// Followers' responses to appends, each with its receiver.
-pub type Acknowledgements = Vec<(NodeId, PeerMessage)>;
-
-/// How soon an event needs a turn. A shard makes one with every tick in any case.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Urgency {
-    /// With the next turn. So the lease renewals of many partitions share their frames.
-    #[default]
-    Later,
-    /// Immediately if the shard waits for a sync.
-    Sync,
-    /// Immediately.
-    Now,
-}
-
-impl<R> Event<R> {
-    /// The event needs a turn of its own if this is at least [`crate::Core::wakes_for`].
-    #[must_use]
-    pub fn urgency(&self) -> Urgency {
-        match self {
-            Self::RenewLease { .. } => Urgency::Later,
-            Self::Synced { .. } => Urgency::Sync,
-            _ => Urgency::Now,
-        }
-    }
 }

@@ -11,12 +11,15 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use kvcore::{Shards, SyncId};
+use kvcore::{ShardId, Shards, SyncId};
 
 use super::database::Database;
 use super::error::StorageError;
 use super::fatal::store_failed;
 use super::synced::Marker;
+
+/// The longest that a sync waits for shards to join it.
+const GATHER_MAX: Duration = Duration::from_millis(2);
 
 /// Handle to the thread. Dropping it finishes what was asked for and joins the thread.
 pub struct SyncThread {
@@ -45,6 +48,9 @@ struct State {
     running: Option<Instant>,
     /// The longest that a sync which is complete took from its request, since somebody last looked.
     longest: Duration,
+    /// The shards that the last sync has woken and that have not ended a turn since, a bit for each. They are about to
+    /// ask for the next one. If that began with the first request, each would get a sync of its own.
+    expected: u64,
     stopping: bool,
 }
 
@@ -64,7 +70,7 @@ impl SyncThread {
     pub fn spawn(
         database: Database,
         shards: Shards,
-        report: impl Fn(&[SyncId]) + Send + 'static,
+        report: impl Fn(SyncId) + Send + 'static,
     ) -> std::io::Result<Self> {
         let marker = Marker::spawn(database.clone())?;
         let sync = move || {
@@ -83,12 +89,12 @@ impl SyncThread {
     pub fn spawn_with(
         shards: Shards,
         sync: impl FnMut() -> Result<(), StorageError> + Send + 'static,
-        report: impl Fn(&[SyncId]) + Send + 'static,
+        report: impl Fn(SyncId) + Send + 'static,
     ) -> std::io::Result<Self> {
         let shared = Arc::new(Shared { state: Mutex::new(State::default()), wake: Condvar::new() });
         let thread = std::thread::Builder::new().name("sync".to_owned()).spawn({
             let shared = shared.clone();
-            move || run(&shared, sync, report)
+            move || run(&shared, shards, sync, report)
         })?;
         Ok(Self { shared, thread: Some(thread), marker: None, shards })
     }
@@ -106,11 +112,20 @@ impl SyncThread {
             }
             None => {
                 state.waiting = Some(Waiting { highest: vec![sync], since: Instant::now() });
-                if state.running.is_none() {
-                    drop(state);
-                    self.shared.wake.notify_one();
-                }
+                drop(state);
+                self.shared.wake.notify_one();
             }
+        }
+    }
+
+    /// A shard has ended the turn in which it learnt of a sync, and has made its request if it has one.
+    pub fn check_in(&self, shard: ShardId) {
+        let mut state = self.shared.lock();
+        let before = state.expected;
+        state.expected &= !(1 << shard);
+        if before != 0 && state.expected == 0 {
+            drop(state);
+            self.shared.wake.notify_one();
         }
     }
 
@@ -155,8 +170,9 @@ impl Drop for SyncThread {
 
 fn run(
     shared: &Shared,
+    shards: Shards,
     mut sync: impl FnMut() -> Result<(), StorageError>,
-    report: impl Fn(&[SyncId]),
+    report: impl Fn(SyncId),
 ) {
     while let Some(taken) = take(shared) {
         let began = Instant::now();
@@ -168,14 +184,19 @@ fn run(
         let mut state = shared.lock();
         state.running = None;
         state.longest = state.longest.max(taken.since.elapsed());
+        if shards != Shards::ONE {
+            state.expected = taken.highest.iter().map(|sync| 1 << shards.of_sync(*sync)).sum();
+        }
         drop(state);
-        report(&taken.highest);
+        taken.highest.into_iter().for_each(&report);
     }
 }
 
 /// Waits for something to sync; `None` when the thread is to end.
 fn take(shared: &Shared) -> Option<Waiting> {
-    let mut state = shared.lock();
+    let is_gathering = |state: &mut State| state.expected != 0 && !state.stopping;
+    let gathered = shared.wake.wait_timeout_while(shared.lock(), GATHER_MAX, is_gathering);
+    let (mut state, _) = gathered.unwrap_or_else(|poisoned| poisoned.into_inner());
     loop {
         if let Some(waiting) = state.waiting.take() {
             state.running = Some(waiting.since);

@@ -5,7 +5,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use kvcore::cluster::ClusterState;
-use kvcore::event::Acknowledgements;
 use kvcore::event::Alarm;
 use kvcore::message::{CopyFailure, PeerMessage};
 use kvcore::partition::RecordMap;
@@ -43,9 +42,8 @@ impl World {
         let Some(process) = &mut self.nodes[node].process else { return };
         let mut told = Vec::new();
         process.core.shards.route(event, |shard, event| {
-            let thread = process.core.thread(shard);
-            told.extend((event.urgency() >= thread.core.wakes_for()).then_some(shard));
-            thread.inbox.push(event);
+            process.core.thread(shard).inbox.push(event);
+            told.push(shard);
         });
         for shard in told {
             let reaction = self.rng.within(&REACTION);
@@ -130,9 +128,7 @@ impl World {
             Effect::Reply { .. } if self.nodes[number].process.is_none() => {}
             Effect::Reply { to, reply, steps: _ } => self.reply(number, to, reply)?,
             Effect::Mail { shard, mail } => self.tell(number, Event::Mail { shard, mail }),
-            Effect::Sync { sync, acknowledgements } => {
-                self.start_sync(number, sync, acknowledgements)
-            }
+            Effect::Sync { sync } => self.start_sync(number, sync),
             Effect::FetchEntries { group, low, high, bytes_max } => {
                 self.counters.fetches += 1;
                 let incarnation = self.nodes[number].incarnation;
@@ -356,7 +352,7 @@ impl World {
         }
     }
 
-    fn start_sync(&mut self, number: usize, sync: SyncId, then: Acknowledgements) {
+    fn start_sync(&mut self, number: usize, sync: SyncId) {
         let takes = self.rng.within(&self.setup.profile.sync);
         let node = &mut self.nodes[number];
         let incarnation = node.incarnation;
@@ -365,30 +361,18 @@ impl World {
         let Some(process) = &mut node.process else { return };
         process.sync_ends = process.sync_ends.max(begins + takes);
         let at = process.sync_ends;
-        self.at(at, Happening::Synced { node: number, incarnation, sync, through, then });
+        self.at(at, Happening::Synced { node: number, incarnation, sync, through });
     }
 
-    pub(super) fn synced(
-        &mut self,
-        number: usize,
-        sync: SyncId,
-        through: u64,
-        then: Acknowledgements,
-    ) -> Result<(), Violation> {
+    pub(super) fn synced(&mut self, number: usize, sync: SyncId, through: u64) {
         let stalled_until = self.nodes[number].stalled_until;
         if self.now < stalled_until {
             let incarnation = self.nodes[number].incarnation;
-            self.at(
-                stalled_until,
-                Happening::Synced { node: number, incarnation, sync, through, then },
-            );
-            return Ok(());
+            self.at(stalled_until, Happening::Synced { node: number, incarnation, sync, through });
+            return;
         }
         self.nodes[number].disk.synced(through);
-        let at = self.nodes[number].clock.local(self.now);
-        self.tell(number, Event::Synced { sync, at });
-        let send = |(to, message)| Effect::Send { to, message };
-        self.carry_out_all(number, then.into_iter().map(send).collect())
+        self.tell(number, Event::Synced { sync });
     }
 
     /// Lets the syncs of a node hang for a while.

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvcore::cluster::ClusterState;
-use kvcore::event::Acknowledgements;
 use kvcore::group::{GroupSummary, Role};
 use kvcore::read_gate::ReadTicket;
 use kvcore::{
@@ -44,7 +43,7 @@ pub(crate) enum Happening {
     /// A message arrives.
     Arrival(Parcel),
     /// A sync is complete.
-    Synced { node: usize, incarnation: u64, sync: SyncId, through: u64, then: Acknowledgements },
+    Synced { node: usize, incarnation: u64, sync: SyncId, through: u64 },
     /// The shell tells the core something.
     Tell { node: usize, incarnation: u64, event: Event<u64> },
     /// The shell reads entries for a follower.
@@ -349,9 +348,9 @@ impl World {
                 }
             }
             Happening::Arrival(parcel) => self.arrival(parcel)?,
-            Happening::Synced { node, incarnation, sync, through, then } => {
+            Happening::Synced { node, incarnation, sync, through } => {
                 if self.process(node, incarnation).is_some() {
-                    self.synced(node, sync, through, then)?;
+                    self.synced(node, sync, through);
                 }
             }
             Happening::Tell { node, incarnation, event } => {
@@ -414,10 +413,14 @@ impl World {
             | Happening::RequestArrives { node, .. }
             | Happening::GateRead { node, .. }
             | Happening::FollowerRead { node, .. } => *node,
-            Happening::Synced { node, through, .. } => {
+            Happening::Synced { node, incarnation, sync, through } => {
                 // The kernel completes a sync whether or not the process looks.
-                if self.nodes[*node].backlog.is_some() {
+                if let Some(backlog) = &mut self.nodes[*node].backlog {
+                    let (incarnation, sync) = (*incarnation, *sync);
+                    let event = Event::Synced { sync };
+                    backlog.push_back(Happening::Tell { node: *node, incarnation, event });
                     self.nodes[*node].disk.synced(*through);
+                    return None;
                 }
                 *node
             }

@@ -10,7 +10,7 @@ use super::learner_mail::LearnerMail;
 use crate::clocks::Clocks;
 use crate::cluster::ClusterState;
 use crate::cluster::RecentChanges;
-use crate::event::{Acknowledgements, Effect, Reply};
+use crate::event::{Effect, Reply};
 use crate::faults::Faults;
 use crate::flow::Flow;
 use crate::identity::Incarnation;
@@ -69,11 +69,9 @@ pub(crate) struct Turn<'a, R> {
     pub view_changes: &'a mut RecentChanges,
     /// Effects that wait until this turn is durable.
     pub after_sync: Vec<Effect<R>>,
-    /// Messages that the shell sends when this turn is durable.
-    pub acknowledgements: Acknowledgements,
 }
 
-/// The last syncs that are complete, each with the time at which it ended.
+/// The last syncs that are complete, each with the time at which that was learnt.
 #[derive(Debug, Default)]
 pub(crate) struct Durable(VecDeque<(SyncId, Time)>);
 

@@ -15,7 +15,7 @@ use super::post::{Hub, Spoke};
 use super::shard::Shard;
 use crate::clocks::{Clocks, ClusterClock};
 use crate::cluster::{ClusterState, RecentChanges};
-use crate::event::{Effect, Event, Urgency};
+use crate::event::{Effect, Event};
 use crate::faults::Faults;
 use crate::flow::Flow;
 use crate::group::{
@@ -164,15 +164,6 @@ impl<R> Core<R> {
         self.next_tick
     }
 
-    /// Events that are less urgent than this may wait for the next turn.
-    #[must_use]
-    pub fn wakes_for(&self) -> Urgency {
-        match self.parts.disk.is_awaited(self.last_turn, self.settings.tick) {
-            true => Urgency::Sync,
-            false => Urgency::Now,
-        }
-    }
-
     /// The replicas here at a glance.
     #[must_use]
     pub fn summaries(&self) -> Vec<GroupSummary> {
@@ -312,7 +303,6 @@ impl<R> Core<R> {
             warm_entries: &mut self.warm_entries,
             view_changes: &mut self.view_changes,
             after_sync: Vec::new(),
-            acknowledgements: Vec::new(),
             muted: parts.disk.waiting(now) >= settings.scaled(settings.disk_stall) * 2,
             is_disk_stalled: false,
             is_disk_slow: false,
@@ -360,12 +350,12 @@ impl<R> Core<R> {
         // 3. Write the batch; ask for the sync that makes it durable if something rests on it.
         parts.hosts_mut().for_each(|host| host.end_turn(&mut turn));
         let timeout = follow_timeout(parts, &mut self.election_timeout, elapsed, &mut turn);
-        let Turn { sync, sync_needed, after_sync, acknowledgements, .. } = turn;
+        let Turn { sync, sync_needed, after_sync, .. } = turn;
         settings.election_timeout = timeout;
         write(batch, self.faults, store)?;
         if sync_needed || !after_sync.is_empty() {
             parts.disk.requested(sync, now, after_sync);
-            effects.push(Effect::Sync { sync, acknowledgements });
+            effects.push(Effect::Sync { sync });
         }
         parts.written();
         Ok(())

@@ -67,13 +67,6 @@ impl<R> DiskWatch<R> {
         pending.expect("a group waits only for a sync that is under way").groups.push(group);
     }
 
-    /// Whether a group or an effect waits for a sync, or one has taken so long that other shards must soon see its end.
-    pub fn is_awaited(&self, now: Time, long: Duration) -> bool {
-        self.pending.iter().any(|it| {
-            !it.groups.is_empty() || !it.effects.is_empty() || now.since(it.since) >= long
-        })
-    }
-
     /// Notes a completed sync and returns what waited for it.
     pub fn completed(&mut self, sync: SyncId, now: Time) -> Completed<R> {
         if let Some(oldest) = self.pending.front() {

@@ -44,7 +44,7 @@ impl<R> Parts<R> {
                     replica.renew_lease();
                 }
             }
-            Event::Synced { sync, at } => self.synced(sync, at, turn),
+            Event::Synced { sync } => self.synced(sync, turn),
             Event::EntriesFetched { group, low, entries } => {
                 if let Some(replica) = self.touch(group) {
                     replica.fetches.fetched(&mut replica.raft, low, entries);
@@ -294,9 +294,9 @@ impl<R> Parts<R> {
         });
     }
 
-    fn synced(&mut self, sync: SyncId, at: Time, turn: &mut Turn<'_, R>) {
-        let completed = self.disk.completed(sync, at);
-        turn.durable.note(sync, at);
+    fn synced(&mut self, sync: SyncId, turn: &mut Turn<'_, R>) {
+        let completed = self.disk.completed(sync, turn.now);
+        turn.durable.note(sync, turn.now);
         turn.effects.extend(completed.effects);
         for group in completed.groups {
             if let Some(replica) = self.touch(group) {

@@ -41,7 +41,7 @@ impl Shards {
             | Event::TransferLeadership { group, .. }
             | Event::DataUnreadable { group, .. }
             | Event::ReplaceData { group } => self.of(group),
-            Event::Synced { sync, .. } => self.of_sync(sync),
+            Event::Synced { sync } => self.of_sync(sync),
             Event::ConfirmSleeping { shard, .. } | Event::Mail { shard, .. } => shard,
             Event::Cluster { .. }
             | Event::AdoptView(_)

@@ -83,7 +83,7 @@ fn a_node_outside_the_ring_is_removed_at_once_and_only_when_that_is_confirmed() 
     let refused = fake.run(&["remove", "n4"]);
     assert_eq!(refused.status.code(), Some(2), "{}", stderr(&refused));
     assert!(stderr(&refused).contains("n4 is not in the ring"), "{}", stderr(&refused));
-    assert!(stderr(&refused).contains("removed immediately"), "{}", stderr(&refused));
+    assert!(stderr(&refused).contains("needs no plan"), "{}", stderr(&refused));
     assert!(!fake.orders().contains(&REMOVE.to_owned()));
     for arguments in [&["remove", "n4", "--yes"][..], &["remove", "n4", "--now", "--yes"]] {
         assert_eq!(fake.prints(arguments), "removed n4\n");

@@ -7,12 +7,7 @@ use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use kvcore::event::Urgency;
-
 use super::Input;
-
-/// More inputs than this get a turn even if none is urgent.
-const UNHURRIED_MAX: usize = 256;
 
 /// Inputs that wait for a shard.
 #[derive(Debug, Default)]
@@ -25,10 +20,8 @@ pub struct Inbox {
 #[derive(Debug, Default)]
 struct State {
     inputs: VecDeque<Input>,
-    /// That of the most urgent input.
-    urgency: Urgency,
-    /// What wakes the thread, while it sleeps and nobody has woken it yet.
-    wakes_at: Option<Urgency>,
+    /// Whether the thread sleeps and nobody has woken it yet.
+    is_asleep: bool,
     /// Threads that wait for room.
     blocked: usize,
     is_closed: bool,
@@ -63,13 +56,8 @@ impl Inbox {
     }
 
     fn push(&self, mut state: MutexGuard<'_, State>, input: Input) {
-        let urgency = match &input {
-            Input::Event(event) if state.inputs.len() < UNHURRIED_MAX => event.urgency(),
-            _ => Urgency::Now,
-        };
-        state.urgency = state.urgency.max(urgency);
         state.inputs.push_back(input);
-        if state.wakes_at.take_if(|least| urgency >= *least).is_some() {
+        if std::mem::take(&mut state.is_asleep) {
             drop(state);
             self.filled.notify_one();
         }
@@ -80,27 +68,19 @@ impl Inbox {
         self.lock().is_closed
     }
 
-    /// Waits until a deadline for an input that is at least so urgent, then takes at most so many of the inputs.
-    pub fn take(
-        &self,
-        (until, least): (Instant, Urgency),
-        count_max: usize,
-        into: &mut Vec<Input>,
-    ) {
+    /// Waits for an input until a deadline, then takes at most so many of the inputs.
+    pub fn take(&self, until: Instant, count_max: usize, into: &mut Vec<Input>) {
         let mut state = self.lock();
-        while state.urgency < least
+        while state.inputs.is_empty()
             && let Some(left) = until.checked_duration_since(Instant::now())
         {
-            state.wakes_at = Some(least);
+            state.is_asleep = true;
             (state, _) =
                 self.filled.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner);
         }
         let count = state.inputs.len().min(count_max);
         into.extend(state.inputs.drain(..count));
-        state.wakes_at = None;
-        if state.inputs.is_empty() {
-            state.urgency = Urgency::Later;
-        }
+        state.is_asleep = false;
         if state.blocked > 0 {
             self.emptied.notify_all();
         }
@@ -121,17 +101,11 @@ impl Inbox {
 mod tests {
     use std::time::Duration;
 
-    use kvcore::{Event, SyncId, Time};
-
     use super::*;
 
     fn taken(inbox: &Inbox, count_max: usize) -> usize {
         let mut inputs = Vec::new();
-        inbox.take(
-            (Instant::now() + Duration::from_secs(60), Urgency::Now),
-            count_max,
-            &mut inputs,
-        );
+        inbox.take(Instant::now() + Duration::from_secs(60), count_max, &mut inputs);
         inputs.len()
     }
 
@@ -147,19 +121,6 @@ mod tests {
             assert_eq!(taken(&inbox, 5), 2);
             assert_eq!(taken(&inbox, 5), 1);
         });
-    }
-
-    #[test]
-    fn a_sync_wakes_only_a_thread_that_waits_for_it() {
-        let synced = || Event::Synced { sync: SyncId(1), at: Time::ZERO };
-        for (least, is_woken) in [(Urgency::Sync, true), (Urgency::Now, false)] {
-            let inbox = Inbox::default();
-            inbox.lock().wakes_at = Some(least);
-            inbox.put(Input::Event(synced()), 2);
-            assert_eq!(inbox.lock().wakes_at.is_none(), is_woken);
-            inbox.put(Input::Stop, 2);
-            assert_eq!((taken(&inbox, 1), taken(&inbox, 1)), (1, 1));
-        }
     }
 
     #[test]

@@ -18,14 +18,13 @@ use kvcore::mail::Mail;
 use kvcore::message::PeerMessage;
 use kvcore::partition::Command;
 use kvcore::report::Vitals;
-use kvcore::{Event, GroupId, Incarnation, Refusal, ReplicaId, Reply, ShardId, Shards, SyncId};
+use kvcore::{Event, GroupId, Incarnation, Refusal, ReplicaId, Reply, ShardId, Shards};
 use metrics::{Counter, counter};
 use placement::{Epoch, NodeId, PartitionId};
 use tokio::sync::oneshot;
 
 use crate::identity::admission::CoreInbox;
 use crate::pacer::Pacer;
-use crate::runtime::clock;
 
 pub use budget::{Budget, Reservation};
 pub use inbox::Inbox;
@@ -167,11 +166,6 @@ impl CoreHandle {
     pub fn tell(&self, event: Event<ReplyTo>) {
         self.shards
             .route(event, |shard, event| self.inbox(shard).put(Input::Event(event), INPUTS_MAX));
-    }
-
-    /// Reports that a sync has just ended.
-    pub(crate) fn synced(&self, sync: SyncId) {
-        self.tell(Event::Synced { sync, at: clock::now() });
     }
 
     /// As [`CoreHandle::tell`], for tasks.

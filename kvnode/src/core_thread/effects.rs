@@ -15,7 +15,6 @@ use migration::Plan;
 use placement::NodeId;
 use storage::{Database, StoreHandle, SyncThread};
 
-use super::acknowledgements::HeldAcknowledgements;
 use super::background::{Background, Job, WantedDigest};
 use super::load::LoadReport;
 use super::prefetch::Prefetcher;
@@ -31,9 +30,6 @@ use crate::snapshot::{CopyControl, SnapshotReceiver};
 use crate::transport::Peers;
 use crate::view::ViewHandle;
 
-/// A turn reserves memory for as many messages to a peer as the last one sent, up to this.
-const MESSAGES_RESERVED_MAX: usize = 32;
-
 /// Carries out effects. Each shard's thread has one.
 pub(super) struct Executor {
     pub view: ViewHandle,
@@ -41,7 +37,6 @@ pub(super) struct Executor {
     pub peers: Peers,
     pub core: CoreHandle,
     pub sync: Arc<SyncThread>,
-    pub acknowledgements: HeldAcknowledgements,
     pub background: Arc<Background>,
     pub prefetcher: Prefetcher,
     pub replies: Replies,
@@ -67,7 +62,6 @@ impl Executor {
             peers: self.peers.clone(),
             core: self.core.clone(),
             sync: Arc::clone(&self.sync),
-            acknowledgements: self.acknowledgements.clone(),
             background: Arc::clone(&self.background),
             prefetcher: self.prefetcher.clone(),
             replies: Replies::new(),
@@ -90,8 +84,7 @@ impl Executor {
         self.groups.publish();
         for (to, messages) in &mut self.outgoing {
             if !messages.is_empty() {
-                let next = Vec::with_capacity(messages.len().min(MESSAGES_RESERVED_MAX));
-                self.peers.send(*to, std::mem::replace(messages, next));
+                self.peers.send(*to, std::mem::take(messages));
             }
         }
         self.replies.end_turn(self.view.epoch());
@@ -115,10 +108,7 @@ impl Executor {
                 let spent = spent.filter(|_| self.level() >= Level::SECOND);
                 self.replies.add(to, reply, spent);
             }
-            Effect::Sync { sync, acknowledgements } => {
-                self.acknowledgements.hold(sync, acknowledgements);
-                self.sync.request(sync);
-            }
+            Effect::Sync { sync } => self.sync.request(sync),
             Effect::FetchEntries { group, low, high, bytes_max } => {
                 self.background.start(Job::FetchEntries { group, low, high, bytes_max });
             }

@@ -1,7 +1,6 @@
 //! The threads that own the core, one for each shard. Each takes what happened, makes a turn, and carries out what the
 //! turn decided. They share the store, the sync thread and the background threads.
 
-mod acknowledgements;
 mod background;
 mod effects;
 mod load;
@@ -28,7 +27,6 @@ use crate::runtime::threads::Threads;
 use crate::snapshot::{CopyControl, ReceiverParts, SnapshotReceiver};
 use crate::transport::Peers;
 use crate::view::ViewHandle;
-use acknowledgements::HeldAcknowledgements;
 use background::{Background, Workshop};
 use effects::Executor;
 use load::LoadReport;
@@ -78,15 +76,10 @@ impl CoreThread {
             None => database.accepted_view().map_err(std::io::Error::other)?,
         };
         let (note_sync, synced) = watch::channel(());
-        let acknowledgements = HeldAcknowledgements::new(handle.shards());
         let sync = SyncThread::spawn(database.clone(), handle.shards(), {
-            let (handle, peers, held) = (handle.clone(), peers.clone(), acknowledgements.clone());
-            move |complete| {
-                // First, so that a shard knows of a sync before it hears of what the acknowledgements have committed.
-                complete.iter().for_each(|sync| handle.synced(*sync));
-                held.release(complete)
-                    .into_iter()
-                    .for_each(|(to, messages)| peers.send(to, messages));
+            let handle = handle.clone();
+            move |sync| {
+                handle.tell(Event::Synced { sync });
                 note_sync.send_replace(());
             }
         })?;
@@ -123,7 +116,6 @@ impl CoreThread {
             peers,
             core: handle.clone(),
             sync: Arc::new(sync),
-            acknowledgements,
             alarms,
             admissions,
             copies,

@@ -49,10 +49,14 @@ impl Runner {
                 next_clock_reading = began + READ_CLOCK_EVERY;
                 events.push(Event::WallClock { unix_ms: clock::wall_ms() });
             }
+            let has_synced = events.iter().any(|event| matches!(event, Event::Synced { .. }));
             if let Err(error) = self.core.turn(began, &mut events, &mut store, &mut effects) {
                 store.fail(&error);
             }
             self.executor.carry_out(&mut effects, &mut store);
+            if has_synced {
+                self.executor.sync.check_in(self.shard);
+            }
             if let Some(booted) = self.booted.take() {
                 // Whoever started the node may have given up.
                 let _ = booted.send(());
@@ -69,7 +73,7 @@ impl Runner {
         let (core, now) = (&self.core, clock::now());
         let wait = if self.booted.is_some() { Duration::ZERO } else { core.next_wake().since(now) };
         let inbox = self.executor.core.inbox(self.shard);
-        inbox.take((Instant::now() + wait, core.wakes_for()), INPUTS_PER_TURN_MAX, inputs);
+        inbox.take(Instant::now() + wait, INPUTS_PER_TURN_MAX, inputs);
         for input in inputs.drain(..) {
             match input {
                 Input::Event(event) => events.push(event),

@@ -190,8 +190,7 @@ impl Node {
             database: database.clone(),
             value_bytes_max: config.value_bytes_max,
             // Late enough that few renewals are for nothing, early enough for a slow round.
-            // A renewal may wait a tick for others to join it.
-            renew_within: lease / 2,
+            renew_within: lease / 3,
             counters: Default::default(),
             hot_keys: HotKeys::default(),
             limiter: limiter.clone(),

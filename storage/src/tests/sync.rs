@@ -15,7 +15,7 @@ fn what_was_written_before_a_reported_sync_survives_a_crash() {
     let mut fixture = Fixture::with_replica(1);
     let (report, reported) = mpsc::channel();
     let thread = SyncThread::spawn(fixture.database.clone(), Shards::ONE, move |sync| {
-        report.send(sync[0]).unwrap()
+        report.send(sync).unwrap()
     })
     .unwrap();
     for number in 1..=50_u64 {
@@ -52,7 +52,7 @@ fn waiting_requests_share_one_sync_and_writes_do_not_wait_for_it() {
             released.recv_timeout(DEADLINE).unwrap();
             Ok(())
         },
-        move |sync| report.send(sync[0]).unwrap(),
+        move |sync| report.send(sync).unwrap(),
     )
     .unwrap();
     thread.request(SyncId(1));
@@ -81,7 +81,7 @@ fn shards_share_a_sync_and_each_hears_of_its_own_requests() {
         released.recv_timeout(DEADLINE).unwrap();
         Ok(())
     };
-    let report = move |syncs: &[SyncId]| syncs.iter().for_each(|it| report.send(it.get()).unwrap());
+    let report = move |sync: SyncId| report.send(sync.get()).unwrap();
     let thread = SyncThread::spawn_with(Shards::try_from(3).unwrap(), sync, report).unwrap();
     thread.request(SyncId(300));
     begins.recv_timeout(DEADLINE).unwrap();
@@ -100,7 +100,7 @@ fn dropping_the_thread_finishes_what_was_asked_for() {
     let fixture = Fixture::new();
     let (report, reported) = mpsc::channel();
     let thread = SyncThread::spawn(fixture.database.clone(), Shards::ONE, move |sync| {
-        report.send(sync[0]).unwrap()
+        report.send(sync).unwrap()
     })
     .unwrap();
     thread.request(SyncId(7));

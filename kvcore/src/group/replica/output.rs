@@ -74,7 +74,7 @@ impl<R> Replica<R> {
             for message in std::mem::take(&mut messages) {
                 let Some(to) = self.raft.node_of(ReplicaId(message.to)) else { continue };
                 let message = PeerMessage::Raft { group: self.raft.group, message };
-                turn.acknowledgements.push((to, message));
+                turn.after_sync.push(Effect::Send { to, message });
             }
         }
         self.held.push_back(Held { sync, ready, messages });

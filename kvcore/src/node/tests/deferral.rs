@@ -78,18 +78,20 @@ fn other_commands_than_writes_are_applied_as_soon_as_they_are_known_to_be_commit
 }
 
 #[test]
-fn an_acknowledgement_waits_with_its_sync_and_needs_no_further_turn() {
+fn a_completed_sync_releases_the_acknowledgement_without_driving_the_group() {
     let Still { mut trio, leader, follower } = Still::new();
     let command = put("k", "v");
     trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
     trio.step_by(Duration::ZERO);
-    let effects = trio.lone_turn(follower);
-    let [Effect::Sync { sync, ref acknowledgements }] = effects[..] else {
+    let [Effect::Sync { sync }] = trio.lone_turn(follower)[..] else {
         panic!("nothing leaves before the sync")
     };
-    assert!(matches!(acknowledgements[..], [(_, PeerMessage::Raft { .. })]), "{effects:?}");
     let driven = trio.busy_turns(follower);
-    trio.tell(follower, Event::Synced { sync, at: trio.now });
-    assert!(trio.lone_turn(follower).is_empty());
+    trio.tell(follower, Event::Synced { sync });
+    let effects = trio.lone_turn(follower);
+    assert!(
+        matches!(effects[..], [Effect::Send { message: PeerMessage::Raft { .. }, .. }]),
+        "{effects:?}"
+    );
     assert_eq!(trio.busy_turns(follower), driven);
 }

@@ -79,8 +79,8 @@ impl Follower {
     /// Completes the last sync that these effects ask for.
     fn sync(&mut self, effects: &[Effect<u64>]) -> Vec<Effect<u64>> {
         let last = effects.iter().rfind(|it| matches!(it, Effect::Sync { .. }));
-        let Some(&Effect::Sync { sync, .. }) = last else { panic!("no sync was asked for") };
-        self.tell(Event::Synced { sync, at: self.trio.now })
+        let Some(&Effect::Sync { sync }) = last else { panic!("no sync was asked for") };
+        self.tell(Event::Synced { sync })
     }
 
     fn restart(&mut self) {

@@ -404,12 +404,7 @@ impl Trio {
                 let twice = self.replies.insert(to, reply);
                 assert!(twice.is_none(), "request {to} was answered twice: {twice:?}");
             }
-            Effect::Sync { sync, acknowledgements } => {
-                mail.push_back((number, Event::Synced { sync, at: self.now }));
-                for (to, message) in acknowledgements {
-                    self.carry_out(number, Effect::Send { to, message }, mail);
-                }
-            }
+            Effect::Sync { sync } => mail.push_back((number, Event::Synced { sync })),
             Effect::FetchEntries { group, low, high, .. } => {
                 let range = (group, low.get())..(group, high.get());
                 let entries = node.store.log.range(range).map(|(_, it)| it.clone()).collect();
