@@ -266,8 +266,13 @@ impl Stage {
     async fn finish_plan(&mut self) -> anyhow::Result<()> {
         self.hold_file.release()?;
         let serving = |plan: &PlanRecord| plan.is_serving() || plan.phase == PlanPhase::Finished;
-        wait_plan(&self.cluster, "a plan that serves", self.plan, PLAN_DEADLINE, serving).await?;
-        kvctl_ok(&self.cluster, &["migrate", "finish", "--yes"]).await?;
+        let plan =
+            wait_plan(&self.cluster, "a plan that serves", self.plan, PLAN_DEADLINE, serving)
+                .await?;
+        // Without a grace period the plan may finish at any moment, and a finished plan rejects the command.
+        if plan.grace_ends_at.is_some() {
+            kvctl_ok(&self.cluster, &["migrate", "finish", "--yes"]).await?;
+        }
         let finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
         let plan =
             wait_plan(&self.cluster, "the plan's end", self.plan, PLAN_DEADLINE, finished).await?;
