@@ -153,6 +153,9 @@ pub trait AdminService: KeyService {
     /// Time since the view was last confirmed.
     fn view_age(&self) -> Duration;
 
+    /// Tries once to bring the view up to date with group 0's leader; returns whether that worked before the deadline.
+    fn confirm_view(&self, deadline: Instant) -> BoxFuture<'_, bool>;
+
     /// Whether this node serves: founded, and every local group knows a leader.
     ///
     /// # Errors

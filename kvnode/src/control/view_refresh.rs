@@ -98,11 +98,10 @@ impl ViewRefresher {
 }
 
 impl ViewSource {
-    /// Asks group 0's leader for a newer view, and waits until that is in force here. Without an answer in time
-    /// everything stays as it is.
-    pub async fn refresh(&self, patience: Duration) {
-        // Whoever gives up has lost nothing: views come by themselves as well.
-        let _ = timeout(patience, self.confirm()).await;
+    /// Asks group 0's leader for a newer view, and waits until that is in force here. Returns whether the leader
+    /// responded in time.
+    pub async fn refresh(&self, patience: Duration) -> bool {
+        timeout(patience, self.confirm()).await.unwrap_or(false)
     }
 
     /// Fetches the view of a node that works under a newer epoch.
@@ -112,21 +111,22 @@ impl ViewSource {
         }
     }
 
-    /// Asks the nodes of group 0 for a newer view, until its leader has been among them.
-    async fn confirm(&self) {
-        let Some(view) = self.local.view().load() else { return };
+    /// Asks the nodes of group 0 for a newer view, until its leader has been among them; returns whether it has.
+    async fn confirm(&self) -> bool {
+        let Some(view) = self.local.view().load() else { return false };
         let leader = self.router.known_leader(GroupId::CLUSTER);
         if leader == Some(self.local.id()) {
             self.local.view().note_verified();
-            return;
+            return true;
         }
         let members = view.state.group0.iter().map(|member| member.node);
         let others = members.filter(|node| Some(*node) != leader && *node != self.local.id());
         for node in leader.into_iter().chain(others) {
             if self.ask(node, view.state.revision).await {
-                return;
+                return true;
             }
         }
+        false
     }
 
     /// At the start: whoever was given up meanwhile learns it before it can have a part in anything.

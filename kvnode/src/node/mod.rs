@@ -454,9 +454,9 @@ impl Node {
         &self.disk
     }
 
-    /// Asks group 0's leader for a newer view; whatever is in force after this time stays.
-    pub async fn refresh_view(&self, patience: Duration) {
-        self.views.refresh(patience).await;
+    /// Asks group 0's leader for a newer view; returns whether it responded in time.
+    pub async fn refresh_view(&self, patience: Duration) -> bool {
+        self.views.refresh(patience).await
     }
 
     /// The nodes that answer at the addresses of the seeds.

@@ -133,6 +133,10 @@ impl AdminService for NodeService {
         self.node.view().age().unwrap_or_default()
     }
 
+    fn confirm_view(&self, deadline: Instant) -> BoxFuture<'_, bool> {
+        Box::pin(self.node.refresh_view(deadline.saturating_duration_since(Instant::now())))
+    }
+
     fn ready(&self) -> Result<(), Vec<String>> {
         let is_known = |view: Arc<View>| view.node(self.node.id()).is_some();
         match self.node.refusal() {

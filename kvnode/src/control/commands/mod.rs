@@ -4,6 +4,7 @@
 //! are current when it applies the command.
 
 mod error;
+mod membership;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use kvcore::decisions::maintenance;
 use kvcore::report::{Part, Reports};
 use migration::{Phase, PlanId};
 use placement::{Change, Epoch, NodeId, NodeName, NodeSpec, RingPlan, Weight};
-use tokio::time::{sleep, timeout, timeout_at};
+use tokio::time::{sleep, timeout_at};
 
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
@@ -28,9 +29,10 @@ use crate::status::draft::{Draft, DraftRefusal, Prepared, prepare};
 use crate::view::View;
 
 pub use error::CommandError;
+use membership::{VISIBLE_TIMEOUT, confirmed_view};
+pub use membership::{current_view, newest_view};
+pub(crate) use membership::{order, shown};
 
-/// Time for this node's view to show what group 0 has applied.
-const VISIBLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often it is looked whether leaderships have left a node.
 const LEAVE_POLL: Duration = Duration::from_millis(200);
 /// Time for other nodes to tell what they hold.
@@ -40,20 +42,12 @@ const RETURN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often it is looked whether it is.
 const RETURN_POLL: Duration = Duration::from_millis(200);
 
-/// The newest view there is.
-///
-/// # Errors
-/// [`RequestError::NotInitialised`] before there is a cluster.
-pub async fn newest_view(service: &dyn AdminService) -> Result<Arc<View>, RequestError> {
-    service.newest_view().await.ok_or(RequestError::NotInitialised)
-}
-
 /// What is staged, and what it leads to.
 ///
 /// # Errors
 /// [`CommandError`]; that a draft makes no plan is none.
 pub async fn draft(service: &dyn AdminService) -> Result<Draft, CommandError> {
-    let view = newest_view(service).await?;
+    let view = current_view(service).await?;
     let reports = match view.state.draft.is_empty() {
         true => Reports::default(),
         false => service.reports(true, Instant::now() + REPORT_TIMEOUT).await,
@@ -103,7 +97,7 @@ pub async fn stage(
     changes: &[ChangeRequest],
     deadline: Instant,
 ) -> Result<(), CommandError> {
-    let view = newest_view(service).await?;
+    let view = current_view(service).await?;
     let changes = match to_stage(&view, changes) {
         Err(CommandError::Cluster(ClusterRefusal::NotDown { node })) => {
             return Err(not_down(service, node, deadline).await);
@@ -170,7 +164,7 @@ pub async fn apply(
     digest: &str,
     deadline: Instant,
 ) -> Result<PlanId, CommandError> {
-    newest_view(service).await?;
+    current_view(service).await?;
     let plan = reviewed(service, base_epoch, digest).await?;
     propose(service, PlanProposal::of(&plan, clock::wall_ms()), deadline).await
 }
@@ -217,7 +211,7 @@ pub async fn give_up(
     name: &NodeName,
     deadline: Instant,
 ) -> Result<(), CommandError> {
-    let view = newest_view(service).await?;
+    let view = current_view(service).await?;
     let node = known(&view, name)?;
     order(service, ClusterCommand::GiveUp(node), deadline).await?;
     shown(service, |state| !state.nodes.contains_key(&node)).await;
@@ -234,7 +228,11 @@ pub async fn act(
     plan: Option<PlanId>,
     deadline: Instant,
 ) -> Result<PlanId, CommandError> {
-    let view = newest_view(service).await?;
+    let view = match plan {
+        Some(_) => current_view(service).await?,
+        // In an outdated view, the last plan is another one.
+        None => confirmed_view(service, deadline).await?,
+    };
     let current = || view.state.current_plan().map(|plan| plan.id);
     let plan = plan.or_else(current).ok_or(CommandError::NoPlan)?;
     let at_ms = clock::wall_ms();
@@ -255,8 +253,17 @@ pub async fn act(
             return propose(service, rollback_order(&view.state, plan, at_ms)?, deadline).await;
         }
     };
-    order(service, command, deadline).await?;
-    Ok(plan)
+    let was_published =
+        view.state.plan(plan).is_some_and(|it| matches!(it.phase, Phase::Published { .. }));
+    match order(service, command, deadline).await {
+        // The plan has finished since, perhaps by an earlier attempt of this command.
+        Err(CommandError::Cluster(ClusterRefusal::WrongPhase { .. }))
+            if action == PlanAction::EndGrace && was_published =>
+        {
+            Ok(plan)
+        }
+        outcome => outcome.map(|_| plan),
+    }
 }
 
 /// Changes settings of the cluster.
@@ -268,16 +275,7 @@ pub async fn configure(
     change: SettingsChange,
     deadline: Instant,
 ) -> Result<(), CommandError> {
-    // Leaders come and go just when a longer election timeout is needed, and setting a value twice does no harm.
-    let attempt = || order(service, ClusterCommand::Configure(change), deadline);
-    let mut outcome = attempt().await;
-    while matches!(outcome, Err(CommandError::Request(RequestError::OutcomeUnknown)))
-        && Instant::now() + RETURN_POLL < deadline
-    {
-        sleep(RETURN_POLL).await;
-        outcome = attempt().await.or(outcome);
-    }
-    outcome?;
+    order(service, ClusterCommand::Configure(change), deadline).await?;
     shown(service, |state| {
         let mut expected = state.settings.clone();
         expected.change(change);
@@ -295,7 +293,7 @@ pub async fn finish_upgrade(
     service: &dyn AdminService,
     deadline: Instant,
 ) -> Result<(Level, Level), CommandError> {
-    let view = newest_view(service).await?;
+    let view = current_view(service).await?;
     let before = view.state.level;
     if before == Level::NEWEST {
         return Ok((before, before));
@@ -347,7 +345,7 @@ pub async fn set_maintenance(
     on: bool,
     deadline: Instant,
 ) -> Result<u32, CommandError> {
-    let node = known(&*newest_view(service).await?, name)?;
+    let node = known(&*current_view(service).await?, name)?;
     if on {
         await_others(service, name, node).await?;
     }
@@ -406,24 +404,6 @@ async fn propose(
             Err(RequestError::OutcomeUnknown.into())
         }
     }
-}
-
-pub(crate) async fn order(
-    service: &dyn AdminService,
-    command: ClusterCommand,
-    deadline: Instant,
-) -> Result<ClusterOutcome, CommandError> {
-    match service.cluster(command, deadline).await? {
-        ClusterOutcome::Refused(refusal) => Err(refusal.into()),
-        outcome => Ok(outcome),
-    }
-}
-
-/// Waits until this node's view shows what was ordered, so that the next call sees it. If that takes too long
-/// the answer goes out all the same: the order was applied.
-pub(crate) async fn shown(service: &dyn AdminService, is_shown: impl Fn(&ClusterState) -> bool) {
-    let view = service.views().wait_until(|view| is_shown(&view.state));
-    let _ = timeout(VISIBLE_TIMEOUT, view).await;
 }
 
 /// A change with nodes by their identities.

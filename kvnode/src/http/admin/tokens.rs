@@ -99,7 +99,7 @@ pub async fn revoke(
     Deadline(deadline): Deadline,
     Json(RevokeToken { name }): Json<RevokeToken>,
 ) -> Result<Json<Tokens>, Refusal> {
-    let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
+    let view = commands::current_view(app.admin()).await.map_err(|error| app.refused(error))?;
     let Some(id) = view.state.access_tokens.named(&name) else {
         return Err(refuse(ProblemCode::NoSuchToken, format!("no token is named {name:?}")));
     };

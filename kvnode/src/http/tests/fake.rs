@@ -53,6 +53,12 @@ pub struct Fake {
     pub asked_in_vain: AtomicUsize,
     /// Who answers at the addresses of the seeds.
     pub at_seeds: BTreeSet<NodeId>,
+    /// How many more attempts to confirm the view fail.
+    pub unconfirmed: AtomicUsize,
+    /// A command that group 0 has applied, and that this node sees once its view is confirmed.
+    pub unseen: Mutex<Option<ClusterCommand>>,
+    /// How many more commands are applied without a response.
+    pub lost_responses: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
@@ -74,6 +80,9 @@ impl Fake {
             held: watch::Sender::new(false),
             asked_in_vain: AtomicUsize::new(0),
             at_seeds: BTreeSet::new(),
+            unconfirmed: AtomicUsize::new(0),
+            unseen: Mutex::default(),
+            lost_responses: AtomicUsize::new(0),
         }
     }
 
@@ -245,9 +254,27 @@ impl KeyService for Fake {
     }
 }
 
+/// Takes one from a counter; returns whether there was one.
+fn count_down(times: &AtomicUsize) -> bool {
+    times.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+}
+
 impl AdminService for Fake {
     fn view_age(&self) -> Duration {
         Duration::from_millis(20)
+    }
+
+    fn confirm_view(&self, deadline: Instant) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            if count_down(&self.unconfirmed) {
+                return false;
+            }
+            let unseen = self.unseen.lock().unwrap().take();
+            if let Some(command) = unseen {
+                self.cluster(command, deadline).await.unwrap();
+            }
+            true
+        })
     }
 
     fn ready(&self) -> Result<(), Vec<String>> {
@@ -307,8 +334,7 @@ impl AdminService for Fake {
                 .iter()
                 .flat_map(|view| view.state.nodes.keys().map(|node| (*node, Level::NEWEST)))
                 .collect();
-            let less = |times: usize| times.checked_sub(1);
-            if self.asked_in_vain.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok() {
+            if count_down(&self.asked_in_vain) {
                 levels.remove(&NodeId::from_u128(3));
             }
             levels
@@ -360,7 +386,10 @@ impl AdminService for Fake {
             let revision = kvcore::Revision(state.revision.get() + 1);
             let outcome = cluster::apply(&mut state, revision, command);
             self.views.publish(Arc::new(state));
-            Ok(outcome)
+            match count_down(&self.lost_responses) {
+                true => Err(RequestError::OutcomeUnknown),
+                false => Ok(outcome),
+            }
         })
     }
 

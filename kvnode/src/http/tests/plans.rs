@@ -1,6 +1,7 @@
 //! Tests of operator commands, and of each way that they are rejected.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, Health, Registration};
 use kvcore::report::{NodeReport, Part, RaftReport, ReplicaReport};
@@ -742,4 +743,45 @@ async fn without_a_cluster_every_call_names_the_command_that_founds_one() {
     assert_eq!((pushed.status, pushed.header("allow")), (405, Some("GET, HEAD")));
     let both = operator.send("DELETE /v1/admin/settings", None).await;
     assert_eq!(both.header("allow"), Some("GET, HEAD, POST"));
+}
+
+#[tokio::test]
+async fn a_node_that_is_still_connecting_shows_what_was_staged_through_another() {
+    let operator = Operator::new().await;
+    let spec = operator.fake().view().unwrap().state.spec(NodeId::from_u128(4)).unwrap();
+    let staged = ClusterCommand::StageAll(vec![placement::Change::Join(spec)]);
+    *operator.fake().unseen.lock().unwrap() = Some(staged);
+    operator.fake().unconfirmed.store(2, Ordering::Relaxed);
+    let draft = operator.get("/v1/admin/plan").await;
+    assert_eq!(draft["changes"].as_array().map(Vec::len), Some(1), "{draft}");
+}
+
+#[tokio::test]
+async fn a_node_that_may_be_behind_does_not_guess_the_last_plan() {
+    let operator = Operator::new().await;
+    operator.join_n4().await;
+    operator.fake().unconfirmed.store(usize::MAX, Ordering::Relaxed);
+    let cancel = json!({ "order": "cancel" });
+    operator.refused(kvapi::plans::ORDER_PATH, cancel, (503, "no-leader", None)).await;
+    assert!(operator.fake().view().unwrap().state.last_plan().unwrap().is_moving());
+}
+
+#[tokio::test]
+async fn only_idempotent_commands_are_retried_when_their_response_is_lost() {
+    let operator = Operator::new().await;
+    let lose_a_response = || operator.fake().lost_responses.store(1, Ordering::Relaxed);
+    let plan = operator.join_n4().await;
+    let order = async |order: &str| {
+        lose_a_response();
+        let answer = operator.post(kvapi::plans::ORDER_PATH, json!({ "order": order })).await;
+        assert_eq!(answer["plan"], plan);
+    };
+    order("pause").await;
+    order("resume").await;
+    operator.serve().await;
+    order("end_grace").await;
+
+    lose_a_response();
+    let body = json!({ "changes": [{ "change": "drain", "node": "n4" }] });
+    assert_eq!(operator.send("POST /v1/admin/plan/stage", Some(body)).await.status, 504);
 }
