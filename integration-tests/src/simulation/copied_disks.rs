@@ -189,7 +189,8 @@ impl Operator {
         }
     }
 
-    fn order(&mut self, leader: usize, command: ClusterCommand) {
+    /// Proposes a command on the leader of group 0, and ignores the outcome.
+    pub fn order(&mut self, leader: usize, command: ClusterCommand) {
         let _ = self.world.ask(leader, GroupId::CLUSTER, Asker::Script, |reply| Event::Cluster {
             command,
             reply,

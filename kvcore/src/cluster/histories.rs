@@ -88,7 +88,9 @@ impl Recovery {
             return replica.replica >= origin.next_replica;
         }
         let end = origin.log_ends.get(&partition).copied().unwrap_or_default();
-        let is_ahead = (replica.last.term, replica.last.index) > (end.term, end.index);
+        // Terms order logs only within one history: a survivor from a cloned disk may have a later term and less data.
+        let is_ahead = (replica.last.term, replica.last.index) > (end.term, end.index)
+            || replica.applied > end.index;
         self.supersedes(partition, replica.replica) && (is_ahead || replica.is_set_aside)
     }
 }

@@ -116,8 +116,11 @@ impl<R> Core<R> {
         std::hint::black_box(crate::faults::MARK);
         let logger = logger.unwrap_or_else(|| slog::Logger::root(slog::Discard, slog::o!()));
         let origin = Origin { now, settings: &settings, logger: &logger };
-        let mut host =
-            |shard| Host::boot((node, Scope { shard, shards }), boot, (&origin, faults), effects);
+        let decisions = provenance.decisions.clone();
+        let mut host = |shard| {
+            let owner = (node, Scope { shard, shards }, decisions.clone());
+            Host::boot(owner, boot, (&origin, faults), effects)
+        };
         let incarnation = provenance.incarnation;
         let seat = match shard {
             0 => Seat::Beside(

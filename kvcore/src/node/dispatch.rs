@@ -78,8 +78,8 @@ impl<R> Parts<R> {
             Event::SnapshotReceived { group, generation, outcome } => {
                 // The view was adopted because the replica had nothing that the recovery lacks. That must stay true.
                 let host = self.host(group);
-                let is_given_up = host.replicas.get(group).is_some_and(|it| host.is_given_up(it));
-                let outcome = if is_given_up { Err(CopyFailure::SourceGone) } else { outcome };
+                let is_old = host.replicas.get(group).is_some_and(|it| host.is_superseded(it));
+                let outcome = if is_old { Err(CopyFailure::SourceGone) } else { outcome };
                 if let Some(replica) = self.touch(group) {
                     replica.snapshot_received(generation, outcome, turn);
                 }

@@ -1,5 +1,6 @@
 //! Clones, old disks and recoveries anywhere: by seed, and as scripted scenarios.
 
+use kvcore::cluster::ClusterCommand;
 use kvcore::identity::Fence;
 use kvcore::{Faults, GroupId};
 
@@ -151,5 +152,66 @@ fn a_recovery_on_a_copy_is_ignored_when_another_node_passes_it_on() -> Result<()
     assert!(
         (0..3).all(|node| operator.world.view_of(node).is_some_and(|it| it.recoveries.is_empty()))
     );
+    Ok(())
+}
+
+/// The other nodes are cloned while n5 is replacing n4, and the originals finish that plan. The clones cancel it, and
+/// restart a few times, so their terms are later. They run for `longer` besides. Then the clone of n2 is recovered
+/// alone, and n5, which has the writes of the originals, receives its view.
+fn recover_a_fork_with_later_terms(longer: u64) -> Result<Operator, Violation> {
+    let mut operator = Operator::new(copied_disks::setup(7));
+    operator.work(5 * SECONDS)?;
+    operator.world.setup.profile.chunk = 30 * SECONDS..31 * SECONDS;
+    operator.replace(4)?;
+    operator.switch_off(4, AWAY);
+    let clones = [0, 1, 2, 3].map(|it| operator.clone_disk(it).expect("there is a machine"));
+    clones.into_iter().for_each(|it| operator.switch_off(it, AWAY));
+    operator.world.setup.profile.chunk = SECONDS / 100..SECONDS / 10;
+    operator.work(150 * SECONDS)?;
+    (0..=5).for_each(|it| operator.switch_off(it, AWAY));
+    for length in [40 * SECONDS, 10 * SECONDS, 10 * SECONDS, 10 * SECONDS + longer] {
+        clones.into_iter().try_for_each(|it| operator.switch_on(it))?;
+        operator.work(length)?;
+        if let Some(leader) = operator.leader(GroupId::CLUSTER) {
+            let view = operator.world.view_of(leader).expect("it runs");
+            let plan = view.last_plan().expect("it was applied before the cloning").id;
+            operator.order(leader, ClusterCommand::Cancel { plan, at_ms: 0 });
+        }
+        operator.world.run_for(SECONDS)?;
+        clones.into_iter().for_each(|it| operator.switch_off(it, AWAY));
+    }
+    operator.switch_on(clones[2])?;
+    operator.recover_at(clones[2])?;
+    operator.switch_on(5)?;
+    let recovered = operator.world.view_of(clones[2]).expect("it runs");
+    operator.world.tell(5, kvcore::Event::AdoptView(recovered));
+    operator.work(40 * SECONDS)?;
+    Ok(operator)
+}
+
+#[test]
+fn a_later_term_does_not_make_up_for_a_shorter_log_in_a_recovery() -> Result<(), Violation> {
+    let operator = recover_a_fork_with_later_terms(0)?;
+    let fence = &operator.world.nodes[5].disk.notes.fence;
+    assert!(
+        matches!(fence, Some(Fence::LeftOut { partitions, .. }) if partitions.len() == 2),
+        "{fence:?}"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_recovery_from_a_longer_fork_sets_replicas_aside_until_they_are_replaced()
+-> Result<(), Violation> {
+    let mut operator = recover_a_fork_with_later_terms(200 * SECONDS)?;
+    let set_aside = |operator: &Operator| {
+        let replicas =
+            operator.world.founding.groups().filter_map(|it| operator.world.summary(5, it));
+        replicas.filter(|it| it.is_set_aside).count()
+    };
+    assert_eq!(set_aside(&operator), 2, "{}", operator.world.picture());
+    operator.decide(5)?;
+    operator.work(20 * SECONDS)?;
+    assert_eq!(set_aside(&operator), 0, "{}", operator.world.picture());
     Ok(())
 }

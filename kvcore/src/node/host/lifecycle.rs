@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Host;
-use crate::cluster::ClusterState;
+use crate::cluster::{ClusterState, Recovery, RecoveryOrigin};
 use crate::configuration::Configuration;
 use crate::event::Effect;
 use crate::group::{BIRTH, Birth, Machine, Origin, Replica, Turn};
@@ -115,12 +115,28 @@ impl<R> Host<R> {
         true
     }
 
-    /// Whether a recovery has replaced a replica. If it had newer writes, the view shows that the operator has accepted
-    /// that recovery here. Of group 0, no keys are at stake.
+    /// Whether a recovery has replaced a replica.
+    pub fn is_superseded(&self, replica: &Replica<R>) -> bool {
+        self.is_superseded_by(replica, |_| true)
+    }
+
+    /// Whether a replica may be deleted whatever it holds: the operator has accepted, on this node, the recovery that
+    /// replaced it. A replica that only seemed to be behind the survivor may belong to another history, so its log is
+    /// compared first.
     pub fn is_given_up(&self, replica: &Replica<R>) -> bool {
+        // One `kvctl recover` can be two recoveries, and the operator accepts the first. Below feature level 8, a
+        // recovery has no origin and logs cannot be compared.
+        let is_accepted = |origin: &RecoveryOrigin| {
+            origin.parent.into_iter().chain([origin.id]).any(|id| self.decisions.accepts(id))
+        };
+        self.is_superseded_by(replica, |recovery| recovery.origin.as_ref().is_none_or(is_accepted))
+    }
+
+    /// Group 0 holds no keys, so its replicas always count as replaced.
+    fn is_superseded_by(&self, replica: &Replica<R>, counts: impl Fn(&Recovery) -> bool) -> bool {
         let Some(partition) = replica.raft.group.partition() else { return true };
         let mut recoveries = self.view.iter().flat_map(|view| &view.recoveries);
-        recoveries.any(|recovery| recovery.supersedes(partition, replica.raft.id))
+        recoveries.any(|it| it.supersedes(partition, replica.raft.id) && counts(it))
     }
 
     /// A replica applied its own removal: nothing of it acts any more, for good.

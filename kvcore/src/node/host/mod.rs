@@ -25,6 +25,7 @@ use crate::cluster::{ClusterState, FOUNDING_REVISION};
 use crate::event::Effect;
 use crate::faults::{Faults, Hold};
 use crate::group::{Machine, Origin, Replica, Turn};
+use crate::identity::Decisions;
 use crate::ids::{Generation, GroupId, ReplicaId, Revision};
 use crate::level::Level;
 use crate::mail::Change;
@@ -62,6 +63,8 @@ pub(super) struct Host<R> {
     /// Whether the node is about to stop.
     pub is_handing_over: bool,
     scope: Scope,
+    /// What the operator has decided on this node.
+    decisions: Decisions,
     desired: DesiredReplicas,
     sleep: Sleep<R>,
     tombstones: BTreeSet<(GroupId, ReplicaId)>,
@@ -83,7 +86,7 @@ pub(super) struct Host<R> {
 impl<R> Host<R> {
     /// Starts the replicas of a scope from what is on disk, and takes them out of `boot`.
     pub fn boot(
-        (node, scope): (NodeId, Scope),
+        (node, scope, decisions): (NodeId, Scope, Decisions),
         boot: &mut Boot,
         (origin, faults): (&Origin<'_>, Faults),
         effects: &mut Vec<Effect<R>>,
@@ -95,6 +98,7 @@ impl<R> Host<R> {
             peers: Peers::default(),
             hold: None,
             scope,
+            decisions,
             desired: DesiredReplicas::default(),
             sleep: Sleep::default(),
             is_handing_over: false,
