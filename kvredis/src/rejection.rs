@@ -30,8 +30,9 @@ pub fn name(request: &[Bytes]) -> &'static str {
 #[must_use]
 pub fn reason(reply: &Reply) -> Option<&str> {
     let Reply::Error(text) = reply else { return None };
-    // redis-py probes for this on every connection, and Redis 7 rejects it too.
-    if text.starts_with("ERR unknown subcommand 'MAINT_NOTIFICATIONS'") {
+    // redis-py and redis-cli probe for these on every connection, and work without them.
+    let probes = ["ERR unknown subcommand 'MAINT_NOTIFICATIONS'", "ERR unknown subcommand 'DOCS'"];
+    if probes.iter().any(|probe| text.starts_with(probe)) {
         return None;
     }
     let with_arguments = ["ERR unknown command", "ERR unknown subcommand"];
@@ -48,5 +49,12 @@ mod tests {
     fn a_name_is_never_the_text_of_a_client() {
         let names = ["LPUSH", "MSET", "hunter2", ""].map(|word| name(&[word.into()]));
         assert_eq!(names, ["lpush", "mset", "other", "other"]);
+    }
+
+    #[test]
+    fn what_redis_cli_probes_for_is_not_counted() {
+        let reply = |word| Reply::error(format!("unknown subcommand '{word}'. Try COMMAND HELP."));
+        assert_eq!(reason(&reply("DOCS")), None);
+        assert_eq!(reason(&reply("LIST")), Some("ERR unknown subcommand"));
     }
 }
