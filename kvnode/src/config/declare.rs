@@ -249,7 +249,7 @@ settings! {
 
     /// Number of threads that replicate and apply writes, up to 64. Each has a share of the partitions. It defaults to
     /// a quarter of the node's CPUs, from 1 to 16, and may differ between nodes and between restarts.
-    shards: u16 = sizing::shards(machine, nodes_per_machine);
+    shards: usize = sizing::shards(machine, nodes_per_machine);
     /// Number of network threads, up to 1024; 0 means one per CPU.
     worker_threads: usize = 0;
     /// Log format: text or json.
@@ -325,7 +325,7 @@ impl Config {
         if self.log_retain_bytes_max < self.log_truncate_bytes {
             return rule("log_retain_bytes_max must be at least log_truncate_bytes");
         }
-        if usize::from(self.shards) > Shards::MAX.get() {
+        if self.shards > Shards::MAX.get() {
             return rule("shards must be at most 64");
         }
         if self.worker_threads > WORKER_THREADS_MAX {

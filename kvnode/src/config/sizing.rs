@@ -47,8 +47,8 @@ pub(super) fn background_jobs(machine: &Machine, nodes: usize) -> u16 {
 }
 
 /// A quarter of the node's CPUs: under a load of writes, network threads and compactions need the rest.
-pub(super) fn shards(machine: &Machine, nodes: usize) -> u16 {
-    u16::try_from((machine.cpus / nodes.max(1) / 4).clamp(1, 16)).expect("it is at most 16")
+pub(super) fn shards(machine: &Machine, nodes: usize) -> usize {
+    (machine.cpus / nodes.max(1) / 4).clamp(1, 16)
 }
 
 /// Half of the descriptors that clients cannot take; the other half is for peers, snapshots and logs. Under a low limit

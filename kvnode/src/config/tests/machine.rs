@@ -125,6 +125,8 @@ fn shards_follow_the_cpus() {
         assert_eq!(Config::defaults(&Machine { cpus, ..MACHINE }).core_shards().get(), shards);
     }
     assert_eq!(config(&["--shards=64"], &[], None).core_shards().get(), 64);
+    let error = super::load_from(&["--shards=70000"], &[], None).expect_err("there are too many");
+    assert!(error.to_string().contains("at most 64"), "{error}");
 }
 
 #[test]
