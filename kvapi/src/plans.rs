@@ -280,7 +280,7 @@ pub enum PlanAction {
     Cancel,
     /// Return to the previous ring, keeping all writes made since.
     Rollback,
-    /// End the grace period and delete the old replicas. `finish` is an alias until the next release.
+    /// End the grace period and delete the old replicas. `finish` is an alias.
     #[serde(alias = "finish")]
     EndGrace,
 }

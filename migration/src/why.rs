@@ -66,9 +66,9 @@ pub fn why(
             | AbortReason::PlanAborted
             | AbortReason::Superseded(_)),
         ) => say(format!("the move was aborted: {reason}"), None),
-        Stage::Blocked { at, reason } => {
+        Stage::Blocked { at: _, reason } => {
             let (reason, command) = blocked(reason, name, is_open);
-            say(format!("{at}: {reason}"), command)
+            say(reason, command)
         }
         Stage::Running(step) => {
             let (reason, command) = running(plan, subject, *step, bytes_per_second, name, is_open);

@@ -142,7 +142,7 @@ fn count_copies(cluster: &mut Cluster) {
 fn one() -> Cluster {
     let mut cluster = idle(1, 8);
     cluster.condition = Condition::Degraded;
-    cluster.at_risk = "up to 256 partitions if n1 fails".to_owned();
+    cluster.at_risk = "up to 256 partitions would be unavailable if n1 fails".to_owned();
     cluster.next_step =
         Some("start more nodes, then `kvctl join`: the replication factor is 3".to_owned());
     cluster.hot_keys = HotKeys::default();
@@ -167,7 +167,8 @@ fn dead(mut cluster: Cluster, names: &[&str]) -> Cluster {
     cluster.condition = Condition::Degraded;
     cluster.available.push_str(&format!("; {name} (z1) is down"));
     cluster.at_risk =
-        "up to 66 partitions if n2, n3, n5 or n6 fails; 128 if zone z2 or z3".to_owned();
+        "up to 66 partitions would be unavailable if n2, n3, n5 or n6 fails; 128 if zone z2 or z3"
+            .to_owned();
     cluster.next_step = Some(format!(
         "restart {name}; if its disk is lost, start it with a new, empty data directory, then \
          `kvctl replace {name} --now`"

@@ -350,7 +350,7 @@ pub enum ClusterRefusal {
         plan: PlanId,
     },
     /// The plan's phase does not allow it.
-    #[error("not possible, because plan {plan} is {phase}")]
+    #[error("this command does not apply to plan {plan}, which is in the phase `{phase}`")]
     WrongPhase {
         /// The plan.
         plan: PlanId,

@@ -34,9 +34,9 @@ enum Command {
     },
     /// Explain what a plan is waiting for and what to do about it.
     Why {
-        /// Explain only the moves of this partition.
+        /// Explain only the moves of this partition. To select a plan, use `--plan`.
         partition: Option<u32>,
-        /// Plan ID [default: the last plan].
+        /// Plan ID [default: the last plan; with a partition, all recent plans].
         #[arg(long)]
         plan: Option<u64>,
     },

@@ -6,6 +6,7 @@ use serde_json::json;
 use crate::fake::Fake;
 use crate::plans::{APPLY, MIGRATIONS, ORDER, PLAN, STAGE, a_move, a_plan, draft, no_draft};
 use crate::support::{stderr, stdout, wait_for};
+use crate::terminal::Terminal;
 
 const REMOVE: &str = "POST_v1_admin_node_remove";
 
@@ -70,6 +71,24 @@ fn without_a_terminal_nothing_is_destroyed_or_moved_unless_that_is_confirmed() {
     for arguments in free {
         fake.prints(arguments);
     }
+}
+
+#[test]
+fn the_question_names_the_plan_and_is_asked_only_if_the_order_is_possible() {
+    let fake = busy();
+    let mut terminal = Terminal::start(&mut fake.command(&["migrate", "cancel"]));
+    let seen =
+        wait_for(|| terminal.bytes(), |seen| seen.contains("kvctl migrate") || seen.contains('?'));
+    assert!(seen.contains("plan 3 has already published its ring"), "{seen}");
+    assert_eq!(terminal.wait().code(), Some(4));
+    assert!(fake.orders().is_empty());
+
+    let mut terminal = Terminal::start(&mut fake.command(&["migrate", "rollback"]));
+    let seen = wait_for(|| terminal.bytes(), |seen| seen.contains("[y/N]"));
+    assert!(seen.contains("This rolls back plan 3 ("), "{seen}");
+    b"y\n".iter().for_each(|key| terminal.press(*key));
+    assert_eq!(terminal.wait().code(), Some(0));
+    assert_eq!(fake.asked(ORDER), json!({ "order": "rollback", "plan": 3 }));
 }
 
 #[test]

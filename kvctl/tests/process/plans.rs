@@ -69,11 +69,11 @@ imbalance    max-to-mean ratio: replicas 1.00 -> 1.50, primaries 1.00 -> 1.00
 redundancy   3 replicas in 3 zones, tolerates the loss of any one zone
 
 NODE  ZONE  REPLICAS  PRIMARIES  DATA               FREE DISK AFTER
-n1    z1    16 -> 8   6 -> 2     16.00 -> 8.00 MiB  ?
+n1    z1    16 -> 8   6 -> 2     16.00 -> 8.00 MiB  unknown
 n4    z1    0 -> 8    0 -> 4     0 B -> 8.00 MiB    56.00 MiB (43%)
 
-FROM  TO  REPLICAS  DATA
-n1    n4  8         8.00 MiB
+SENDER  RECEIVER  REPLICAS  DATA
+n1      n4        8         8.00 MiB
 
 warning      zone z2 holds more (uneven-zones)
 warning      no response from n3, so the sizes above may be too low
@@ -301,6 +301,10 @@ fn plans_and_moves_are_listed_with_their_progress() {
     let fake = Fake::new();
     fake.answers(MIGRATIONS, &json!({ "plans": [] }));
     assert_eq!(fake.prints(&["migrate", "ls"]), "no plans\n");
+    let blocked = a_plan("published", &[a_move(5, "blocked", Some("serving"))]);
+    fake.answers(MIGRATIONS, &json!({ "plans": [blocked] }));
+    assert!(fake.prints(&["migrate", "ls"]).contains("published (blocked)"));
+    fake.answers(MIGRATIONS, &json!({ "plans": [] }));
     assert_eq!(fake.run(&["migrate", "show"]).status.code(), Some(3));
     let moves = [a_move(5, "copying", Some("copying")), a_move(6, "pending", Some("pending"))];
     fake.answers(MIGRATIONS, &json!({ "plans": [a_plan("moving", &moves)] }));
@@ -351,9 +355,9 @@ fn orders_and_limits_are_passed_on() {
         json!({ "copy_bytes_per_second": 32 << 20, "moves_per_node": 4, "grace_ms": 3_600_000 });
     fake.answers("GET_v1_admin_settings", &settings);
     fake.answers("POST_v1_admin_settings", &settings);
-    let shown = "copy rate    32.00 MiB/s per node and direction\n\
-                 moves        4 at a time per node\n\
-                 grace        60 min\n";
+    let shown = "rate limit   transfers use up to 32.00 MiB/s per node and direction\n\
+                 concurrency  up to 4 transfers per node\n\
+                 grace period 60 min\n";
     assert_eq!(fake.prints(&["migrate", "throttle"]), shown);
     let change = [
         "migrate",
@@ -393,14 +397,14 @@ fn orders_and_limits_are_passed_on() {
     let why = json!({
         "moves": [],
         "causes": [{
-            "plan": 3, "stage": "blocked", "reason": "copying: the target n4 is down",
+            "plan": 3, "stage": "blocked", "reason": "the target n4 is down",
             "command": "start n4, or: kvctl migrate cancel", "moves": 2, "partitions": [5, 6],
         }],
         "plan": { "plan": 3, "phase": "moving", "reason": "moves are blocked", "command": null },
     });
     fake.answers("GET_v1_admin_migrations_why", &why);
-    let want = "plan 3       moving: moves are blocked\n\
-                blocked      2 moves (partitions 5, 6): copying: the target n4 is down\n\
+    let want = "plan 3       moves are blocked\n\
+                blocked      2 moves (partitions 5, 6): the target n4 is down\n\
                 \x20            try: start n4, or: kvctl migrate cancel\n";
     assert_eq!(fake.prints(&["migrate", "why"]), want);
     assert_eq!(fake.prints(&["migrate", "why", "7"]), "no recent plan moves this partition\n");

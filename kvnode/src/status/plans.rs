@@ -405,6 +405,15 @@ pub fn why_move(view: &View, plan: &Plan, moved: &Move) -> migration::Explanatio
         WayOut::Remove(node) => can_remove(view, node),
     };
     let rate = view.state.settings.copy_rate(&plan.changes);
+    // A move is recorded as blocked only after it has started.
+    let is_pending = moved.stage == Stage::Running(Step::Pending);
+    let blocked =
+        moved.gain.filter(|gain| is_pending && view.state.is_down(gain.node)).map(|gain| {
+            let stage =
+                Stage::Blocked { at: Step::Pending, reason: Obstacle::TargetDown(gain.node) };
+            Move { stage, ..moved.clone() }
+        });
+    let moved = blocked.as_ref().unwrap_or(moved);
     migration::why(plan, moved, rate, |node| name_of(view, node), is_open)
 }
 
@@ -443,6 +452,11 @@ fn without_majority(view: &View, reports: &Reports) -> Option<(String, Option<St
 /// What a plan as a whole waits for, and the command that takes it on.
 fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<&'static str>) {
     let blocked = plan.moves.iter().any(|moved| matches!(moved.stage, Stage::Blocked { .. }));
+    let is_copying = || {
+        plan.moves
+            .iter()
+            .any(|it| matches!(it.stage, Stage::Running(Step::Pending | Step::Copying)))
+    };
     let words = |text: &str| text.to_owned();
     match &plan.phase {
         Phase::Finished { .. } => (words("the plan is finished"), None),
@@ -454,6 +468,10 @@ fn plan_waits_for(view: &View, plan: &Plan) -> (String, Option<&'static str>) {
             (words("the plan is paused"), Some("kvctl migrate resume"))
         }
         Phase::Moving | Phase::Published { .. } if blocked => (words("moves are blocked"), None),
+        Phase::Moving if view.state.settings.copy_rate(&plan.changes) == 0 && is_copying() => (
+            words("transfers are paused: the throttle is 0"),
+            Some("kvctl migrate throttle --bytes-per-second N"),
+        ),
         Phase::Moving => {
             (words("data is being transferred and verified; then the new ring is published"), None)
         }

@@ -115,7 +115,7 @@ fn at_risk(
         true => "another zone".to_owned(),
         false => format!("zone {}", any_of(by_zone.keys())),
     };
-    let stopped = |most| format!("up to {}", count(most, "partition"));
+    let stopped = |most| format!("up to {} would be unavailable", count(most, "partition"));
     match (of_a_node, of_a_zone) {
         (0, 0) if partitions.with_leader() == 0 && partitions.electing > 0 => {
             "unknown until leaders are elected".to_owned()

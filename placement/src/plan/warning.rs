@@ -106,7 +106,7 @@ impl fmt::Display for PlanWarning {
                 write!(
                     f,
                     "each of the {nodes} nodes in the ring holds a replica of every partition. If one \
-                     fails, its replicas cannot be rebuilt until another node joins the ring"
+                     fails, its replicas are not rebuilt until you replace it or add a node"
                 )
             }
             Self::OneZone { zone } => {

@@ -23,9 +23,11 @@ pub async fn run(globals: &Globals) -> Result<(), Failure> {
 }
 
 fn row(plan: &PlanRecord) -> Vec<Cell> {
-    let phase = match plan.paused {
-        true => format!("{} (paused)", plan.phase),
-        false => plan.phase.to_string(),
+    let is_blocked = plan.moves.iter().any(|moved| moved.stage == MoveStage::Blocked);
+    let phase = match (plan.paused, is_blocked) {
+        (true, _) => format!("{} (paused)", plan.phase),
+        (false, true) => format!("{} (blocked)", plan.phase),
+        (false, false) => plan.phase.to_string(),
     };
     let is_done = |moved: &&MoveRecord| moved.is_serving() && moved.stage != MoveStage::Aborted;
     let done = plan.moves.iter().filter(is_done).count();

@@ -1,10 +1,15 @@
 //! `kvctl migrate pause`, `resume`, `cancel`, `rollback` and `end-grace`: orders to a plan.
 
-use kvapi::plans::{ORDER_PATH, PlanAction, PlanActionRequest, PlanAnswer};
+use kvapi::Client;
+use kvapi::plans::{
+    MIGRATIONS_PATH, Migrations, ORDER_PATH, PlanAction, PlanActionRequest, PlanAnswer, PlanPhase,
+    PlanRecord,
+};
 
-use crate::exit::Failure;
+use super::{find, purpose};
+use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
-use crate::output::{self, Format, confirm, note};
+use crate::output::{self, Format, confirm, note, require_confirmable};
 
 /// Which plan an order is for.
 #[derive(Debug, clap::Args)]
@@ -18,11 +23,8 @@ pub struct Args {
 
 /// Runs the command.
 pub async fn run(globals: &Globals, order: PlanAction, args: &Args) -> Result<(), Failure> {
-    let plan = args.plan.map_or("the last plan".to_owned(), |plan| format!("plan {plan}"));
-    if let Some(consequence) = consequence(order, &plan) {
-        confirm(&consequence, args.yes)?;
-    }
-    let request = PlanActionRequest { order, plan: args.plan };
+    let plan = if args.yes { args.plan } else { confirmed(globals, order, args.plan).await? };
+    let request = PlanActionRequest { order, plan };
     let answer: PlanAnswer = globals.client().order(ORDER_PATH, &request).await?;
     let (done, next) = match order {
         PlanAction::Pause => ("paused", "Run `kvctl migrate resume` to resume it."),
@@ -41,6 +43,56 @@ pub async fn run(globals: &Globals, order: PlanAction, args: &Args) -> Result<()
     }
     note(next);
     Ok(())
+}
+
+/// Asks for confirmation if the order needs it, and returns the plan that the user has confirmed it for.
+async fn confirmed(
+    globals: &Globals,
+    order: PlanAction,
+    id: Option<u64>,
+) -> Result<Option<u64>, Failure> {
+    let name = id.map_or("the last plan".to_owned(), |id| format!("plan {id}"));
+    let Some(in_general) = consequence(order, &name) else { return Ok(id) };
+    require_confirmable(&in_general, false)?;
+    let plan = subject(&globals.client(), id).await?;
+    check_phase(order, &plan)?;
+    let name = format!("plan {} ({})", plan.id, purpose(&plan));
+    confirm(&consequence(order, &name).unwrap_or(in_general), false)?;
+    Ok(Some(plan.id))
+}
+
+/// The plan that an order is for. As in the cluster, the default is the last unfinished plan, or else the last plan.
+async fn subject(client: &Client, id: Option<u64>) -> Result<PlanRecord, Failure> {
+    if id.is_none() {
+        let told: Migrations = client.ask(MIGRATIONS_PATH).await?;
+        let is_open =
+            |it: &PlanRecord| matches!(it.phase, PlanPhase::Moving | PlanPhase::Published);
+        if let Some(plan) = told.plans.into_iter().find(is_open) {
+            return Ok(plan);
+        }
+    }
+    find(client, id).await
+}
+
+/// Spares the user a question about an order that the cluster would reject.
+fn check_phase(order: PlanAction, plan: &PlanRecord) -> Result<(), Failure> {
+    let (state, hint) = match (plan.phase, order) {
+        (PlanPhase::Finished, _) => ("is already finished", "kvctl migrate ls"),
+        (PlanPhase::Aborted, _) => ("was aborted", "kvctl migrate ls"),
+        (PlanPhase::Moving, PlanAction::Rollback) => {
+            ("has not published its ring yet", "kvctl migrate cancel")
+        }
+        (PlanPhase::Moving, PlanAction::EndGrace) => {
+            ("has not published its ring yet", "kvctl migrate watch")
+        }
+        (PlanPhase::Published, PlanAction::Cancel) => (
+            "has already published its ring",
+            if plan.can_roll_back { "kvctl migrate rollback" } else { "kvctl migrate why" },
+        ),
+        (PlanPhase::Moving | PlanPhase::Published, _) => return Ok(()),
+    };
+    let message = format!("plan {} {state}, so nothing was changed", plan.id);
+    Err(Failure::new(Exit::Conflict, message).with_hint(hint))
 }
 
 /// What an order destroys or moves, if it does.

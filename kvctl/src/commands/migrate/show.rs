@@ -165,7 +165,7 @@ fn signals_in_words(signals: &SignalsRecord) -> String {
     let counts = [
         (signals.nodes_behind.into(), "node", "to use the new ring"),
         (signals.under_replicated.into(), "partition", "to be fully replicated"),
-        (signals.backlog, "write", "to reach all replicas"),
+        (signals.backlog, "write", "(including internal ones) to reach all replicas"),
         (signals.unverified.into(), "move", "to be verified"),
         (signals.copies_left.into(), "old replica", "to be deleted after the grace period"),
     ];

@@ -96,13 +96,13 @@ async fn set(globals: &Globals, change: &SettingsRequest) -> Result<ClusterSetti
 
 fn in_words(settings: &ClusterSettings, shown: Shown) -> String {
     let rate = match settings.copy_bytes_per_second {
-        0 => "paused".to_owned(),
-        rate => format!("{}/s per node and direction", bytes(rate)),
+        0 => "0; transfers are paused".to_owned(),
+        rate => format!("transfers use up to {}/s per node and direction", bytes(rate)),
     };
     let mut text = [
-        entry("copy rate", &rate),
-        entry("moves", &format!("{} at a time per node", settings.moves_per_node)),
-        entry("grace", &span(settings.grace_ms)),
+        entry("rate limit", &rate),
+        entry("concurrency", &format!("up to {} transfers per node", settings.moves_per_node)),
+        entry("grace period", &span(settings.grace_ms)),
     ]
     .concat();
     if shown == Shown::All {

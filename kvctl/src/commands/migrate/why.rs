@@ -34,7 +34,7 @@ fn in_words(told: &WhyAnswer) -> String {
     };
     if let Some(plan) = &told.plan {
         let label = format!("plan {}", plan.plan);
-        text.push_str(&entry(&label, &format!("{}: {}", plan.phase, plan.reason)));
+        text.push_str(&entry(&label, &plan.reason));
         text.push_str(&tried(&plan.command));
     }
     for cause in &told.causes {
@@ -47,7 +47,8 @@ fn in_words(told: &WhyAnswer) -> String {
         text.push_str(&tried(&cause.command));
     }
     for it in &told.moves {
-        let waiting = format!("{}: {}", it.record.stage, it.reason);
+        let (partition, stage) = (it.record.partition, it.record.stage);
+        let waiting = format!("partition {partition} ({stage}): {}", it.reason);
         text.push_str(&entry(&format!("plan {}", it.plan), &waiting));
         text.push_str(&tried(&it.command));
     }
@@ -73,15 +74,15 @@ mod tests {
             causes: vec![Cause {
                 plan: 3,
                 stage: MoveStage::Blocked,
-                reason: "copying: the target n4 is down".to_owned(),
+                reason: "the target n4 is down".to_owned(),
                 command: Some("start n4, or: kvctl migrate cancel".to_owned()),
                 moves: 9,
                 partitions: (0..8).map(PartitionId::new).collect(),
             }],
             ..WhyAnswer::default()
         };
-        let want = "plan 3       moving: moves are blocked\n\
-                    blocked      9 moves (partitions 0, 1, 2, 3, 4, 5, 6, 7, ...): copying: the target n4 is down\n\
+        let want = "plan 3       moves are blocked\n\
+                    blocked      9 moves (partitions 0, 1, 2, 3, 4, 5, 6, 7, ...): the target n4 is down\n\
                     \x20            try: start n4, or: kvctl migrate cancel\n";
         assert_eq!(in_words(&told), want);
     }

@@ -109,7 +109,7 @@ fn node_table(globals: &Globals, preview: &PlanPreview) -> String {
             (before, after) if before == after => before,
             _ => two_amounts(node.bytes_before, " -> ", node.bytes_after),
         };
-        let free = node.disk.as_ref().map_or("?".to_owned(), |disk| {
+        let free = node.disk.as_ref().map_or("unknown".to_owned(), |disk| {
             let percent = disk.available_after.saturating_mul(100) / disk.total.max(1);
             format!("{} ({percent}%)", bytes(disk.available_after))
         });
@@ -134,5 +134,5 @@ fn flow_table(globals: &Globals, preview: &PlanPreview) -> String {
             Cell::new(bytes(flow.bytes)),
         ]
     });
-    globals.table(&["from", "to", "replicas", "data"], rows.collect())
+    globals.table(&["sender", "receiver", "replicas", "data"], rows.collect())
 }

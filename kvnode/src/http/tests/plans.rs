@@ -785,3 +785,16 @@ async fn only_idempotent_commands_are_retried_when_their_response_is_lost() {
     let body = json!({ "changes": [{ "change": "drain", "node": "n4" }] });
     assert_eq!(operator.send("POST /v1/admin/plan/stage", Some(body)).await.status, 504);
 }
+
+#[tokio::test]
+async fn moves_that_have_not_started_are_explained_by_the_throttle_and_by_a_target_that_is_down() {
+    let operator = Operator::new().await;
+    let why = async || operator.get("/v1/admin/migrations/why").await;
+    operator.post("/v1/admin/settings", json!({ "copy_bytes_per_second": 0 })).await;
+    operator.join_n4().await;
+    assert_eq!(why().await["plan"]["reason"], "transfers are paused: the throttle is 0");
+    operator.order(ClusterCommand::SetHealth(vec![(NodeId::from_u128(4), Health::Down)])).await;
+    let cause = &why().await["causes"][0];
+    assert_eq!(cause["reason"], "the target n4 is down");
+    assert_eq!(cause["command"], "start n4, or kvctl migrate cancel");
+}

@@ -65,7 +65,10 @@ fn each_situation_has_its_sentences_and_each_dead_node_its_alarm() {
 
     let (now, at_risk, next, alarms) = said(&[4]);
     assert_eq!(now, "all N partitions; n4 (z1) is down");
-    assert_eq!(at_risk, "up to N partitions if n2, n3, n5 or n6 fails; N if zone z2 or z3");
+    assert_eq!(
+        at_risk,
+        "up to N partitions would be unavailable if n2, n3, n5 or n6 fails; N if zone z2 or z3"
+    );
     let lost = "restart n4; if its disk is lost, start it with a new, empty data directory, \
         then `kvctl replace n4 --now`";
     assert_eq!((next.as_deref(), alarms), (Some(lost), 1));
@@ -78,7 +81,10 @@ fn each_situation_has_its_sentences_and_each_dead_node_its_alarm() {
 
     let (now, at_risk, _, alarms) = said(&[1, 4]);
     assert_eq!(now, "all N partitions; n1 (z1) and n4 (z1) are down");
-    assert_eq!(at_risk, "up to N partitions if another node fails; N if another zone");
+    assert_eq!(
+        at_risk,
+        "up to N partitions would be unavailable if another node fails; N if another zone"
+    );
     assert_eq!(alarms, 2);
 }
 

@@ -188,7 +188,7 @@ fn what_holds_moves_up_is_told_once_with_the_remedy() {
     let [line] = told.as_slice() else { panic!("{told:?}") };
     assert!(
         line.starts_with(&format!(
-            "WARN moves blocked ({moves} in this plan): copying: the transfer to n4 is failing: no answer for 30 s (check"
+            "WARN moves blocked ({moves} in this plan): the transfer to n4 is failing: no answer for 30 s (check"
         )),
         "{line}"
     );
@@ -196,9 +196,7 @@ fn what_holds_moves_up_is_told_once_with_the_remedy() {
     let told = story.advance(Step::Copying, &Advance::to(Transition::Unblock));
     let [line] = told.as_slice() else { panic!("{told:?}") };
     assert!(
-        line.starts_with(
-            "INFO moves no longer blocked; the cause was: copying: the transfer to n4"
-        ),
+        line.starts_with("INFO moves no longer blocked; the cause was: the transfer to n4"),
         "{line}"
     );
     assert_eq!(
