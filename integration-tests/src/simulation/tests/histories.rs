@@ -108,10 +108,11 @@ fn replicas_that_a_recovery_leapt_over_are_kept_and_can_be_chosen() -> Result<()
 }
 
 #[test]
-fn a_node_that_believes_any_recovery_loses_data() {
-    let violation =
-        recover_a_replaced_node(Faults { recoveries_believed: true, ..Faults::NONE }).err();
-    assert_eq!(violation.map(|it| it.invariant), Some("I14"));
+fn a_node_that_believes_any_recovery_keeps_its_data_only_by_comparing_logs() {
+    let broken = |faults| recover_a_replaced_node(faults).err().map(|it| it.invariant);
+    let believing = Faults { recoveries_believed: true, ..Faults::NONE };
+    assert_eq!(broken(believing), None);
+    assert_eq!(broken(Faults { logs_not_compared: true, ..believing }), Some("I14"));
 }
 
 #[test]
