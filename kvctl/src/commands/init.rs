@@ -48,7 +48,7 @@ pub struct Args {
     /// Succeed without changes if the nodes already belong to a cluster.
     #[arg(long)]
     if_needed: bool,
-    /// Skip the confirmation prompt.
+    /// Skip the confirmation prompt that appears if there are fewer nodes than replicas.
     #[arg(long)]
     yes: bool,
 }
@@ -92,6 +92,8 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
             "The cluster was created, but some partitions have no leader yet. Check `kvctl \
              status`.",
         );
+    } else {
+        output::note("The cluster was created.");
     }
     let copies = usize::from(args.replication_factor).min(answer.nodes.len());
     if let Some(warning) = zone_warning(&answer.redundancy, copies) {

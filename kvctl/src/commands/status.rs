@@ -195,6 +195,7 @@ fn plan_lines(status: &ClusterStatus) -> String {
         MoveStage::Blocked if plan.grace_ends_at.is_some() => {
             format!("{count} serving, with clean-up blocked (see `kvctl migrate why`)")
         }
+        MoveStage::Blocked => format!("{count} blocked (see `kvctl migrate why`)"),
         _ => format!("{count} {stage}"),
     };
     let stages: Vec<String> = plan.stages.iter().map(describe).collect();
@@ -202,7 +203,7 @@ fn plan_lines(status: &ClusterStatus) -> String {
         PlanPhase::Published if plan.stages.contains_key(&MoveStage::Swapping) => {
             "taking effect".to_owned()
         }
-        PlanPhase::Published => "published and in effect".to_owned(),
+        PlanPhase::Published => "new ring published".to_owned(),
         phase => phase.to_string(),
     };
     let (id, stages) = (plan.id, stages.join(", "));

@@ -106,8 +106,8 @@ fn consequence(order: PlanAction, plan: &str) -> Option<String> {
             "This rolls back {plan} and restores the previous ring. No writes are lost."
         )),
         PlanAction::EndGrace => Some(format!(
-            "This ends the grace period of {plan} and deletes the old replicas. The plan cannot \
-             be rolled back afterwards."
+            "This ends the grace period of {plan} and deletes the old replicas. Once they \
+             are deleted, the plan cannot be rolled back."
         )),
     }
 }
