@@ -249,7 +249,7 @@ fn a_cluster_that_was_not_founded_names_the_command() {
     let init = run(&["init", "--replication-factor", "1"]);
     assert!(init.status.success(), "{}", stderr(&init));
     let capacity = "note: a partition count of 256 suits up to 8 nodes and 2.50 TiB of data\n";
-    assert_eq!(stderr(&init), capacity);
+    assert_eq!(stderr(&init), format!("The cluster was created.\n{capacity}"));
     assert_eq!(run(&["init"]).status.code(), Some(4));
     assert!(run(&["init", "--if-needed"]).status.success());
     node.kill().unwrap();
