@@ -192,7 +192,10 @@ impl std::fmt::Debug for Credentials {
 /// Whether a new connection begins as an encrypted one does; waits for its first byte.
 async fn is_encrypted(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
-    Ok(stream.peek(&mut first).await? == 1 && first[0] == TLS_RECORD)
+    match stream.peek(&mut first).await? {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok(first[0] == TLS_RECORD),
+    }
 }
 
 /// Whom the certificate at the other end names.

@@ -115,3 +115,13 @@ fn an_authority_is_followed_by_one_that_was_trusted_beside_it() {
     take(&new);
     assert!(credentials.renew().unwrap());
 }
+
+#[tokio::test]
+async fn a_connection_that_closes_without_a_byte_is_not_called_unencrypted() {
+    let authority = Authority::new();
+    let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    drop(TcpStream::connect(socket.local_addr().unwrap()).await.unwrap());
+    let (stream, _) = socket.accept().await.unwrap();
+    let error = authority.node("n1").accept_node(stream).await.err().unwrap();
+    assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof, "{error}");
+}

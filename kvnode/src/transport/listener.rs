@@ -327,6 +327,10 @@ impl Connection {
             .await
         {
             Ok(Ok(entered)) => Ok(entered),
+            // A health check, or a node that has given up its attempt.
+            Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
+                Err(FrameError::Io(error).into())
+            }
             Ok(Err(error)) => Err(Closed::Untrusted(error.to_string())),
             Err(_elapsed) => Err(Closed::NoGreeting),
         }
