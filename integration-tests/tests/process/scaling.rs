@@ -87,6 +87,23 @@ async fn a_rollback_after_the_cut_over_keeps_what_was_written_since() -> anyhow:
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollback_does_not_report_the_transfers_of_an_earlier_plan() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(ClusterOptions::default()).await?;
+    cluster.add_spare("z1").await?;
+    kvctl_ok(&cluster, &["join", "n4"]).await?;
+    let mut plan = serve(&cluster, 0).await?;
+    ensure!(plan.bytes_done > 0, "{plan:?}");
+    // The second one returns to the replicas that the join has transferred.
+    for _ in 0..2 {
+        kvctl_ok(&cluster, &["migrate", "rollback", "--yes"]).await?;
+        plan = wait_plan(&cluster, "a rollback", plan.id, PLAN_DEADLINE, PlanRecord::is_serving)
+            .await?;
+        ensure!(plan.bytes_total == 0, "{plan:?}");
+    }
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn join_cancel_and_join_again_bring_no_stale_key_back() -> anyhow::Result<()> {
     let hold = HoldFile::new("catching_up")?;
     let mut cluster = Cluster::start(hold.options()?).await?;

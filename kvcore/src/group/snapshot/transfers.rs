@@ -290,6 +290,8 @@ impl Transfers {
 
     /// Brings the book up to date with what raft-rs knows.
     pub fn tick<R>(&mut self, raft: &mut RaftGroup, offers: &mut Offers, turn: &mut Turn<'_, R>) {
+        // A rollback may reuse a replica that has voted, and transfers nothing to it.
+        self.ended.retain(|replica, _| !raft.configuration().voters.contains(replica));
         let has_copies = !self.by_replica.is_empty();
         if !raft.is_leader() {
             offers.note_role(false, turn.now);
