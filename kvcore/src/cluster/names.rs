@@ -67,6 +67,20 @@ impl ClusterState {
             .min_by_key(|node| self.nodes[node].health != Health::Up)
     }
 
+    /// The node that has taken the name of one that lost its disk before it was in the ring. There is nothing to
+    /// replace: the new node joins like any spare.
+    #[must_use]
+    pub fn restarted_empty(&self, node: NodeId) -> Option<NodeId> {
+        let is_outside = |node: NodeId| self.ring.topology().get(node).is_none();
+        let record = self.nodes.get(&node).filter(|_| self.is_down(node) && is_outside(node))?;
+        self.namesakes(&record.registration.name, node).find(|other| {
+            is_outside(*other)
+                && !self.is_down(*other)
+                && !self.is_barred(*other)
+                && self.predecessor(*other).is_none()
+        })
+    }
+
     /// Other nodes of the directory with this name.
     fn namesakes<'a>(
         &'a self,

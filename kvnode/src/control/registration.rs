@@ -49,9 +49,9 @@ pub enum RegistrationState {
 }
 
 /// What a node is told whose identity was given up.
-const GIVEN_UP: &str = "this node was replaced or removed as lost: its data is out of date and is \
-                        not served. To join as a new node, start it with a new, empty data directory. Keep this \
-                        one until `kvctl check` passes";
+const GIVEN_UP: &str = "this node was evicted or replaced: its data is out of date and is \
+                        not served. To join as a new node, start it with a new, empty data directory. Keep the old \
+                        directory until `kvctl check` passes";
 
 /// What a node says that belongs to no cluster and knows nobody to ask.
 const UNFOUNDED: &str = "this node belongs to no cluster: waiting for `kvctl init`; to join an existing \
@@ -81,8 +81,8 @@ fn told_to(local: &LocalNode, refusal: &ClusterRefusal) -> String {
             known.name
         ),
         (ClusterRefusal::NameTaken { .. }, None) => format!(
-            "waiting for the previous {name} to be marked down, which takes a few seconds. After that, run \
-             `kvctl replace {name} --now`. If this node is not a replacement, give it another name"
+            "waiting for the previous {name} to be marked down, which takes a few seconds. After that, \
+             `kvctl status` shows the next step. If this node is not a replacement, give it another name"
         ),
         (ClusterRefusal::NameLeaving { .. }, _) => format!(
             "another {name} is down and still holds old replicas from a plan: evict it with \

@@ -5,14 +5,14 @@ use kvapi::admin::{AvailabilityStatus, NodeStage, NodeStatus};
 use kvapi::upkeep::TimingStatus;
 use kvcore::cluster::{Health, returned};
 use kvcore::decisions::links::{Links, witness};
-use kvcore::report::{OTHER_NODE, Reports};
-use migration::{Move, Obstacle, Phase, Plan, Stage};
+use kvcore::report::Reports;
+use migration::{Move, Obstacle, Phase, Plan, PlanKind, Stage};
 use placement::{Change, NodeId, NodeState, Redundancy};
 
 use super::in_maintenance;
-use super::plans::{grace_ends_at, name_of};
-use super::possible::{can_cancel, can_remove, can_roll_back};
-use super::verdict::{has_full_disk, is_down};
+use super::plans::{grace_ends_at, name_of, unfinished};
+use super::possible::{can_cancel, can_remove, can_roll_back, must_join_again};
+use super::verdict::{has_full_disk, is_displaced, is_down};
 use super::words::{all_of, sorted};
 use crate::observability::alarms::{Notice, Standing};
 use crate::view::View;
@@ -28,7 +28,7 @@ pub fn next_step(
     timing: &TimingStatus,
     reports: &Reports,
 ) -> Option<String> {
-    let plan = view.state.plans.iter().rev().find(|plan| !plan.is_over());
+    let plan = unfinished(view);
     let elect = || "wait a few seconds: partitions are electing a leader".to_owned();
     let is_lost = |partition: &placement::PartitionId| {
         let survivor = view.state.survivor(*partition).map(|(survivor, _)| survivor.member);
@@ -52,6 +52,7 @@ pub fn next_step(
         .or_else(|| reconnect(view, nodes, reports))
         .or_else(|| restart(view, nodes, availability, reports))
         .or_else(|| availability.without_majority.iter().any(is_lost).then(lost))
+        .or_else(|| nodes.iter().find_map(|node| join_again(view, node.id)))
         .or_else(|| fix_network(view, reports))
         .or_else(|| slow_down(timing))
         .or_else(|| (availability.partitions_electing > 0).then(elect))
@@ -107,7 +108,10 @@ fn restart(
     let given_up = changes.filter_map(given_up).filter(|node| !needed.contains(node));
     let given_up: Vec<NodeId> = given_up.collect();
     let is_missed = |node: &&NodeStatus| {
-        is_down(node) && node.stage != NodeStage::Replacement && !given_up.contains(&node.id)
+        is_down(node)
+            && node.stage != NodeStage::Replacement
+            && !given_up.contains(&node.id)
+            && view.state.restarted_empty(node.id).is_none()
     };
     let is_up = |node: NodeId| view.node(node).is_some_and(|it| it.health == Health::Up);
     let is_succeeded = |node: &NodeStatus| view.state.successor(node.id).is_some_and(is_up);
@@ -132,8 +136,7 @@ fn restart(
         let here = nodes.iter().find(|node| node.info.is_some()).map(|node| &node.name)?;
         return Some(format!("{here} cannot reach any other node: query another node, or {start}"));
     }
-    let mut reasons = reports.values().filter_map(|report| report.unreachable.get(&first.id));
-    let is_displaced = reasons.any(|reason| reason.contains(OTHER_NODE));
+    let is_displaced = is_displaced(reports, first.id);
     Some(match first.stage {
         // A majority has to be back before anything else helps.
         _ if availability.partitions_without_leader > availability.partitions_electing
@@ -159,9 +162,20 @@ fn restart(
         _ if view.state.plans.iter().any(can_cancel) => {
             format!("{start}, or `kvctl migrate cancel`")
         }
+        _ if is_displaced && can_remove(view, first.id) => format!(
+            "{name} was restarted without its data: `kvctl remove {name}` lets it register as a new node"
+        ),
         _ if can_remove(view, first.id) => format!("{start}, or remove it: `kvctl remove {name}`"),
         _ => start,
     })
+}
+
+/// A plan waits for a node that will not return: it has started again with a new disk.
+fn join_again(view: &View, node: NodeId) -> Option<String> {
+    let name = must_join_again(view, node)?;
+    Some(format!(
+        "{name} lost its data while joining: `kvctl migrate cancel`, then `kvctl join {name} --now`"
+    ))
 }
 
 /// Full disks: writes stop when there are more of them.
@@ -222,9 +236,12 @@ fn is_in_grace(view: &View, plan: &Plan) -> bool {
 /// Nothing has to be done while old copies are kept; what can be done are opposite things.
 fn grace(view: &View, plan: &Plan) -> Option<String> {
     let until = grace_ends_at(view, plan).filter(|_| plan.is_serving()).map(kvapi::moment::utc)?;
-    let back = match can_roll_back(view, plan) {
-        true => format!(", `kvctl migrate rollback` undoes plan {}", plan.id),
-        false => String::new(),
+    let back = match plan.kind {
+        _ if !can_roll_back(view, plan) => String::new(),
+        PlanKind::Rollback(_) => ", `kvctl migrate rollback` undoes the last rollback".to_owned(),
+        PlanKind::Changes | PlanKind::Repair => {
+            format!(", `kvctl migrate rollback` undoes plan {}", plan.id)
+        }
     };
     Some(format!(
         "none; old replicas are kept until {until} (`kvctl migrate end-grace` deletes them{back})"

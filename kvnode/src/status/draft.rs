@@ -10,6 +10,7 @@ use migration::readable_bytes;
 use placement::{Change, NodeId, PartitionId, PlanRefusal, RingPlan};
 use thiserror::Error;
 
+use super::verdict::is_displaced;
 use crate::view::View;
 
 /// What is staged, as a plan: none if nothing is.
@@ -48,6 +49,12 @@ pub enum DraftRefusal {
         /// One that hears it.
         witness: NodeId,
     },
+    /// A node that is to enter the ring will not return: a node with another disk has its address.
+    #[error("node {node} was restarted without its data, and must be removed before it can join")]
+    Displaced {
+        /// The node.
+        node: NodeId,
+    },
 }
 
 impl DraftRefusal {
@@ -57,6 +64,7 @@ impl DraftRefusal {
             Self::Rule(refusal) => refusal.rule(),
             Self::DiskSpace { .. } => "disk-space",
             Self::StillHeard { .. } => "live-node",
+            Self::Displaced { .. } => "lost-node",
         }
     }
 }
@@ -79,6 +87,12 @@ pub fn prepare(view: &View, draft: &[Change], reports: Reports) -> Result<Prepar
     }
     let rules = view.state.settings.rules();
     let plan = placement::plan(&view.state.ring, draft, &rules)?;
+    let is_new = |node: NodeId| view.state.ring.topology().get(node).is_none();
+    for node in plan.nodes.iter().map(|movement| movement.node) {
+        if is_new(node) && view.state.is_down(node) && is_displaced(&reports, node) {
+            return Err(DraftRefusal::Displaced { node });
+        }
+    }
     let sizes = Sizes::new(view, &plan, reports);
     for movement in &plan.nodes {
         let needed = sizes.gained(movement.node);

@@ -180,7 +180,7 @@ pub fn status(
         let stuck = survey.without_majority().into_iter();
         availability.without_majority = stuck.filter_map(|(group, _)| group.partition()).collect();
     }
-    let plan = state.plans.iter().rev().find(|plan| !plan.is_over());
+    let plan = plans::unfinished(view);
     let read_only_until_ms = read_only_until(reports);
     let timing = timing::timing(view, reports);
     let end_read_only =

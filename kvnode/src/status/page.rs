@@ -112,9 +112,9 @@ impl Look<'_> {
         view.ring.partition_bits().partitions().map(partition).collect()
     }
 
-    /// The newest plan that has not ended, as in the status.
+    /// The plan that the status reports on.
     fn plan(&self) -> Option<Plan> {
-        let plan = self.view.state.plans.iter().rev().find(|plan| !plan.is_over())?;
+        let plan = plans::unfinished(self.view)?;
         let record = plans::plan(self.view, plan);
         let why = plans::why_plan(self.view, plan, self.reports);
         let waits_for =

@@ -15,7 +15,7 @@ use migration::{
 };
 use placement::{Change, NodeId, PartitionId};
 
-use super::possible::{can_cancel, can_remove, can_roll_back};
+use super::possible::{can_cancel, can_remove, can_replace, can_roll_back, must_join_again};
 use super::words::all_of;
 use crate::runtime::clock;
 use crate::view::View;
@@ -186,6 +186,13 @@ pub fn grace_ends_at(view: &View, plan: &Plan) -> Option<u64> {
     let grace_ms = view.state.settings.grace_ms;
     let is_kept = has_old_copies && !plan.is_grace_over(grace_ms, clock::wall_ms());
     is_kept.then(|| at_ms.saturating_add(grace_ms))
+}
+
+/// The plan that the status reports on. A plan that is in progress comes before a newer one that was aborted and is
+/// only deleting its replicas.
+pub fn unfinished(view: &View) -> Option<&Plan> {
+    let current = view.state.current_plan().filter(|plan| !plan.is_over());
+    current.or_else(|| view.state.plans.iter().rfind(|plan| !plan.is_over()))
 }
 
 /// A plan at a glance.
@@ -399,6 +406,22 @@ fn explain(view: &View, plan: &Plan, it: &Move, reports: &Reports) -> migration:
 
 /// What a move waits for by the cluster state, with the commands that would be accepted.
 pub fn why_move(view: &View, plan: &Plan, moved: &Move) -> migration::Explanation {
+    let target = moved.gain.filter(|_| !moved.stage.is_ended());
+    if let Some(name) = target.and_then(|gain| must_join_again(view, gain.node)) {
+        return migration::Explanation {
+            reason: format!("the target {name} was restarted without its data"),
+            command: Some(format!("kvctl migrate cancel, then kvctl join {name} --now")),
+        };
+    }
+    if let Stage::Blocked { reason: Obstacle::VoterDown(node), at: _ } = moved.stage
+        && can_replace(view, node)
+    {
+        let name = name_of(view, node);
+        return migration::Explanation {
+            reason: format!("{name} was restarted without its data"),
+            command: Some(format!("kvctl replace {name} --now")),
+        };
+    }
     let is_open = |way| match way {
         WayOut::Cancel => can_cancel(plan),
         WayOut::Rollback => can_roll_back(view, plan),

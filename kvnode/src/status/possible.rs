@@ -2,13 +2,20 @@
 
 use kvcore::cluster::rollback_order;
 use migration::{Move, Plan, PlanKind, Step};
-use placement::{Change, NodeId};
+use placement::{Change, NodeId, NodeName};
 
 use crate::view::View;
 
 /// Whether `migrate cancel` would end a plan. An automatic repair would only begin again.
 pub fn can_cancel(plan: &Plan) -> bool {
     plan.is_moving() && plan.kind != PlanKind::Repair
+}
+
+/// The name of a node that lost its disk while it was joining, if `migrate cancel` would let its successor join.
+pub fn must_join_again(view: &View, node: NodeId) -> Option<&NodeName> {
+    view.state.restarted_empty(node)?;
+    let joins = |plan: &Plan| can_cancel(plan) && plan.topology.get(node).is_some();
+    view.name_of(node).filter(|_| view.state.plans.iter().any(joins))
 }
 
 /// Whether `migrate rollback` would undo a plan now. There is no way back to a ring with nodes that were removed,
@@ -33,6 +40,14 @@ pub fn can_remove(view: &View, node: NodeId) -> bool {
         None => !state.plans.iter().any(|it| it.is_moving() && it.topology.get(node).is_some()),
     };
     may_leave && state.nodes.contains_key(&node) && state.is_down(node) && state.draft.is_empty()
+}
+
+/// Whether `replace NAME --now` would put a new node of the same name in the place of a dead member.
+pub fn can_replace(view: &View, node: NodeId) -> bool {
+    let state = &view.state;
+    let is_ready = state.successor(node).is_some_and(|new| !state.is_down(new));
+    let is_repairing = state.plans.iter().any(|it| it.is_moving() && it.lost().next().is_some());
+    is_ready && state.is_down(node) && state.draft.is_empty() && !is_repairing
 }
 
 /// Whether the ring would keep its replicas and zones without a member.

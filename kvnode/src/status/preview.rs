@@ -177,7 +177,7 @@ fn risks(view: &View, plan: &RingPlan) -> Vec<String> {
     }
     fatal.sort_unstable();
     risks.push(match fatal.as_slice() {
-        [] => "any one node can fail without interrupting the service".to_owned(),
+        [] => "clients are unaffected if any one node fails during the plan".to_owned(),
         fatal => {
             let most = fatal.iter().map(|(_, stopped)| *stopped).max().unwrap_or(0);
             let names = any_of(fatal.iter().map(|(name, _)| name));

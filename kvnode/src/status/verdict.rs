@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvapi::admin::{AvailabilityStatus, NodeStage, NodeStatus};
+use kvcore::report::{OTHER_NODE, Reports};
 use placement::{Availability, NodeId, NodeState, Zone};
 
 use super::plans::name_of;
@@ -54,6 +55,12 @@ pub fn availability(
 pub fn is_down(node: &&NodeStatus) -> bool {
     let is_new = node.stage != NodeStage::Member && node.health == kvapi::Health::Up;
     node.info.is_none() && node.state != NodeState::Removed && !is_new
+}
+
+/// Whether a node with another data directory listens at a node's address.
+pub fn is_displaced(reports: &Reports, node: NodeId) -> bool {
+    let mut reasons = reports.values().filter_map(|report| report.unreachable.get(&node));
+    reasons.any(|reason| reason.contains(OTHER_NODE))
 }
 
 fn now(

@@ -41,6 +41,12 @@ pub enum CommandError {
         /// The name.
         name: NodeName,
     },
+    /// A node is to be replaced that owns nothing.
+    #[error("{name} is not in the ring, so there is nothing to replace")]
+    NothingToReplace {
+        /// The name.
+        name: NodeName,
+    },
     /// A member is to be replaced by a new node of its name, but is not down.
     #[error(
         "{name} is up, or was until a few seconds ago, so there is no dead {name} to replace; if it \

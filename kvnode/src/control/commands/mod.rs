@@ -262,7 +262,21 @@ pub async fn act(
         {
             Ok(plan)
         }
+        Ok(_) if action == PlanAction::Cancel => {
+            evict_restarted(service, &view, deadline).await;
+            Ok(plan)
+        }
         outcome => outcome.map(|_| plan),
+    }
+}
+
+/// Evicts the nodes that lost their disks while joining, so that each name stands for one node again. If that fails,
+/// they leave when their successors have joined.
+async fn evict_restarted(service: &dyn AdminService, view: &View, deadline: Instant) {
+    for node in view.state.nodes.keys().filter(|it| view.state.restarted_empty(**it).is_some()) {
+        if order(service, ClusterCommand::GiveUp(*node), deadline).await.is_ok() {
+            shown(service, |state| !state.nodes.contains_key(node)).await;
+        }
     }
 }
 
@@ -414,13 +428,17 @@ fn change_of(view: &View, change: &ChangeRequest) -> Result<Change, CommandError
             if view.state.successor(id).is_some() {
                 return Err(CommandError::Replaceable { name: node.clone() });
             }
-            Change::Join(spec(view, id)?)
+            Change::Join(spec(view, view.state.restarted_empty(id).unwrap_or(id))?)
         }
         ChangeRequest::Drain { node } => Change::Drain(known(view, node)?),
         ChangeRequest::Remove { node } => Change::Remove(known(view, node)?),
         ChangeRequest::Replace { old, new } if old == new => replace_lost(view, old)?,
         ChangeRequest::Replace { old, new } => {
-            Change::Replace { old: known(view, old)?, new: spec(view, known(view, new)?)? }
+            let (old, new) = (known(view, old)?, known(view, new)?);
+            Change::Replace {
+                old,
+                new: spec(view, view.state.restarted_empty(new).unwrap_or(new))?,
+            }
         }
         ChangeRequest::Reweight { node, weight } => {
             let weight = Weight::new(*weight)
@@ -440,6 +458,9 @@ fn replace_lost(view: &View, name: &NodeName) -> Result<Change, CommandError> {
         Some(new) => Ok(Change::ReplaceLost { old, new: spec(view, new)? }),
         None if returned(&view.state, &[Change::Remove(old)]).is_some() => {
             Err(CommandError::NotLost { name: name.clone() })
+        }
+        None if view.state.ring.topology().get(old).is_none() => {
+            Err(CommandError::NothingToReplace { name: name.clone() })
         }
         None => Err(CommandError::NoReplacement { name: name.clone() }),
     }

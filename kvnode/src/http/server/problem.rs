@@ -15,7 +15,7 @@ use crate::service::TransferError;
 use crate::status::advice::plan_step;
 use crate::status::draft::DraftRefusal;
 use crate::status::plans::{name_of, with_names};
-use crate::status::possible::{can_cancel, can_drain, can_roll_back, is_staged};
+use crate::status::possible::{can_cancel, can_drain, can_remove, can_roll_back, is_staged};
 use crate::view::View;
 
 /// Seconds after which a client that was told to come back should.
@@ -127,6 +127,13 @@ pub fn of_order(error: &CommandError, view: Option<&View>) -> Refusal {
                     PlanRefusal::DuplicateChange { .. } | PlanRefusal::TooManyChanges { .. },
                 ) => problem.with_hint("kvctl plan show"),
                 DraftRefusal::StillHeard { .. } => problem.with_hint("kvctl status"),
+                DraftRefusal::Displaced { node } => match view {
+                    Some(view) if can_remove(view, *node) => problem.with_hint(format!(
+                        "run `kvctl remove {}`, and try again when the node is listed as a spare",
+                        name_of(view, *node)
+                    )),
+                    _ => problem.with_hint("kvctl status"),
+                },
                 DraftRefusal::Rule(_) | DraftRefusal::DiskSpace { .. } => problem,
             }
         }
@@ -146,6 +153,9 @@ pub fn of_order(error: &CommandError, view: Option<&View>) -> Refusal {
              node, start another node, then `kvctl replace {name} NEW`"
         )),
         CommandError::NoReplacement { name: _ } => problem(ProblemCode::NoSuchNode),
+        CommandError::NothingToReplace { name: _ } => {
+            problem(ProblemCode::NoSuchNode).with_hint("kvctl status")
+        }
         CommandError::NoPlan => problem(ProblemCode::NoSuchPlan).with_hint("kvctl migrate ls"),
         CommandError::Stale(_) => problem(ProblemCode::StalePlan).with_hint("kvctl plan show"),
         CommandError::OthersGone { gone: _ } => {

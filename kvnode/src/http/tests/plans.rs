@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, Health, Registration};
-use kvcore::report::{NodeReport, Part, RaftReport, ReplicaReport};
+use kvcore::report::{NodeReport, OTHER_NODE, Part, RaftReport, ReplicaReport};
 use migration::{Advance, MoveId, Obstacle, Progress, Step, Transition};
 use placement::{NodeId, PartitionId, Weight, Zone};
 use serde_json::{Value, json};
@@ -210,7 +210,7 @@ async fn what_is_staged_is_shown_with_its_price_and_forgotten_on_request() {
     assert_eq!(node("n1")["bytes_after"], 8 << 20);
     assert_eq!(node("n4")["disk"], Value::Null);
     assert_eq!(preview["after"]["survives_zone_loss"], true);
-    assert!(preview["risks"][0].as_str().unwrap().contains("can fail without"), "{preview}");
+    assert!(preview["risks"][0].as_str().unwrap().contains("any one node fails"), "{preview}");
     operator.fake().reports.lock().unwrap().clear();
     let status = operator.get("/v1/admin/status").await;
     assert_eq!(status["staged"], draft["changes"]);
@@ -473,6 +473,97 @@ async fn a_grace_is_told_with_its_end_and_a_plan_that_gives_up_a_node_has_none()
     for told in [hint().await, why().await.to_string()] {
         assert!(!told.contains("rollback") && !told.contains("grace"), "{told}");
     }
+}
+
+#[tokio::test]
+async fn a_node_that_lost_its_disk_while_joining_joins_again() {
+    // Whichever of the two nodes of that name has the lower ID.
+    for (old, new) in [(5, 6), (6, 5)] {
+        let operator = Operator::new().await;
+        let join = json!([{ "change": "join", "node": "x" }]);
+        operator.register_as(old, "x", "z1").await;
+        let draft = operator.stage(join.clone()).await;
+        operator.post("/v1/admin/plan/apply", applying(&draft)).await;
+        let health = vec![(NodeId::from_u128(old), Health::Down)];
+        operator.order(ClusterCommand::SetHealth(health)).await;
+        let replace = json!({ "change": "replace", "old": "x", "new": "x" });
+        let problem = operator.stage_refused(replace, (404, "no-such-node", None)).await;
+        assert_eq!(problem["detail"], "x is not in the ring, so there is nothing to replace");
+        operator.register_as(new, "x", "z1").await;
+
+        let want =
+            "x lost its data while joining: `kvctl migrate cancel`, then `kvctl join x --now`";
+        assert_eq!(operator.get("/v1/admin/status").await["hint"], want);
+        let why = operator.get("/v1/admin/migrations/why").await;
+        assert_eq!(why["causes"][0]["command"], "kvctl migrate cancel, then kvctl join x --now");
+
+        operator.post("/v1/admin/migrations/order", json!({ "order": "cancel" })).await;
+        assert!(operator.fake().view().unwrap().node(NodeId::from_u128(old)).is_none());
+        operator.stage(join).await;
+        let staged = operator.fake().view().unwrap().state.draft.clone();
+        assert_eq!(staged[0].nodes().collect::<Vec<_>>(), [NodeId::from_u128(new)]);
+    }
+}
+
+#[tokio::test]
+async fn a_dead_node_whose_address_has_a_new_disk_must_be_removed_before_it_joins() {
+    let (operator, n4) = (Operator::new().await, NodeId::from_u128(4));
+    operator.order(ClusterCommand::SetHealth(vec![(n4, Health::Down)])).await;
+    let mut told = reports(&operator.fake().view().unwrap(), &[4]);
+    for report in told.values_mut() {
+        report.unreachable.insert(n4, format!("{OTHER_NODE}, is listening there"));
+    }
+    *operator.fake().reports.lock().unwrap() = told;
+    let join = json!({ "change": "join", "node": "n4" });
+    let replace = json!({ "change": "replace", "old": "n1", "new": "n4" });
+    for change in [join, replace] {
+        let problem =
+            operator.stage_refused(change, (409, "plan-refused", Some("lost-node"))).await;
+        assert!(problem["hint"].to_string().contains("`kvctl remove n4`"), "{problem}");
+    }
+    let hint = operator.get("/v1/admin/status").await["hint"].to_string();
+    assert!(hint.contains("`kvctl remove n4` lets it register"), "{hint}");
+}
+
+#[tokio::test]
+async fn why_names_the_replacement_of_a_node_that_blocks_a_plan() {
+    let (operator, n4) = (Operator::new().await, NodeId::from_u128(4));
+    operator.join_n4().await;
+    operator.serve().await;
+    operator.order(ClusterCommand::SetHealth(vec![(n4, Health::Down)])).await;
+    let block = Advance::to(Transition::Block(Obstacle::VoterDown(n4)));
+    operator.advance(Step::Serving, block).await;
+    operator.register_as(5, "n4", "z1").await;
+    let why = operator.get("/v1/admin/migrations/why").await;
+    assert_eq!(why["causes"][0]["command"], "kvctl replace n4 --now", "{why}");
+    operator.stage(json!([{ "change": "replace", "old": "n4", "new": "n4" }])).await;
+}
+
+#[tokio::test]
+async fn a_second_rollback_is_described_as_undoing_the_first() {
+    let operator = Operator::new().await;
+    operator.post("/v1/admin/settings", json!({ "grace_ms": 3_153_600_000_000_u64 })).await;
+    operator.join_n4().await;
+    operator.serve().await;
+    operator.post("/v1/admin/migrations/order", json!({ "order": "rollback" })).await;
+    operator.serve().await;
+    let hint = operator.get("/v1/admin/status").await["hint"].to_string();
+    assert!(hint.contains("`kvctl migrate rollback` undoes the last rollback"), "{hint}");
+}
+
+#[tokio::test]
+async fn a_cancelled_plan_does_not_hide_an_earlier_one_that_is_still_in_progress() {
+    let (operator, path) = (Operator::new().await, "/v1/admin/migrations/order");
+    let plan = operator.join_n4().await;
+    operator.serve().await;
+    operator.register(5, "z2").await;
+    let draft = operator.stage(json!([{ "change": "join", "node": "n5" }])).await;
+    operator.post("/v1/admin/plan/apply", applying(&draft)).await;
+    operator.advance(Step::Pending, Advance::to(Transition::Admit)).await;
+    operator.post(path, json!({ "order": "cancel" })).await;
+    let plans = operator.fake().view().unwrap().state.plans.clone();
+    assert!(plans.iter().all(|plan| !plan.is_over()), "{plans:?}");
+    assert_eq!(operator.get("/v1/admin/status").await["plan"]["id"], plan);
 }
 
 #[tokio::test]
