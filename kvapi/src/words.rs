@@ -79,7 +79,7 @@ impl PlanPreview {
             let holds_data =
                 |name: &String| self.nodes.iter().all(|it| it.node != *name || it.copies_after > 0);
             if self.silent.iter().any(holds_data) {
-                cautions.push("the `redundancy` line holds only once all nodes are up".to_owned());
+                cautions.push("redundancy is lower than shown until all nodes are up".to_owned());
             }
         }
         cautions

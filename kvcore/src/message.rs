@@ -224,7 +224,7 @@ pub enum CopyFailure {
     #[error("the source no longer has the snapshot")]
     SourceGone,
     /// Nothing was heard of the copy for too long, although it was not waiting for its budget.
-    #[error("the other node does not respond")]
+    #[error("the transfer timed out")]
     Stalled,
     /// The log grew past what may be kept for the copy before the copy was done.
     #[error("the log outgrew the {kept_bytes} bytes that are retained for the transfer")]

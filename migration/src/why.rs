@@ -189,10 +189,10 @@ fn running(
                 readable_bytes(bytes_per_second),
             );
             if let Some(error) = &progress.last_error {
-                reason.push_str(&format!(
-                    "; {} failed attempts, last error: {error}",
-                    progress.failures
-                ));
+                reason.push_str(&match progress.failures {
+                    0 | 1 => format!("; an earlier attempt failed: {error}"),
+                    count => format!("; {count} earlier attempts failed, last error: {error}"),
+                });
             }
             (reason, None)
         }

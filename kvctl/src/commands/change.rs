@@ -83,13 +83,10 @@ fn is_staged_again(staged: &[String], changes: &[ChangeRequest]) -> bool {
 }
 
 fn others_staged(staged: &[String]) -> Failure {
-    let message = format!(
-        "other changes are already staged, and --now would apply them too: {}",
-        staged.join(", ")
-    );
+    let message =
+        format!("--now cannot be used while changes are already staged: {}", staged.join(", "));
     Failure::new(Exit::Conflict, message).with_hint(
-        "`kvctl plan show` shows them, `kvctl plan apply` applies them, `kvctl plan clear` discards \
-         them",
+        "apply the staged changes with `kvctl plan apply`, or discard them with `kvctl plan clear`",
     )
 }
 
@@ -164,7 +161,7 @@ async fn unstage(client: &Client, draft: &DraftAnswer, failure: Failure) -> Fail
     }
     let Failure { exit, message, hint } = failure;
     match is_unstaged {
-        true => Failure { exit, message: format!("{message}; nothing remains staged"), hint },
+        true => Failure { exit, message: format!("{message}; the change was discarded"), hint },
         false => {
             let changes = draft.changes.join(", ");
             Failure::new(exit, format!("{message}; still staged: {changes}"))

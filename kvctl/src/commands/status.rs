@@ -192,9 +192,6 @@ fn plan_lines(status: &ClusterStatus) -> String {
     let what = if plan.changes.is_empty() { plan.kind.clone() } else { plan.changes.join(", ") };
     let paused = if plan.paused { ", paused" } else { "" };
     let describe = |(stage, count): (&MoveStage, &u32)| match stage {
-        MoveStage::Blocked if plan.grace_ends_at.is_some() => {
-            format!("{count} serving, with clean-up blocked (see `kvctl migrate why`)")
-        }
         MoveStage::Blocked => format!("{count} blocked (see `kvctl migrate why`)"),
         _ => format!("{count} {stage}"),
     };

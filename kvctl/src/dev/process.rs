@@ -234,16 +234,32 @@ pub fn describe_end(status: std::process::ExitStatus) -> String {
 
 /// A node that ended instead of coming up.
 pub fn ended_early(layout: &Layout, name: &str, how: &str) -> Failure {
-    let tail = log_tail(layout, name, 1);
+    let tail = log_tail(layout, name, 5);
     let log = layout.log_file(name);
-    let said = if tail.is_empty() { String::new() } else { format!("; last log line: {tail}") };
+    let said = cause(&tail).map(|line| format!("; its log says: {line}")).unwrap_or_default();
     Failure::new(Exit::CheckFailed, format!("{name} exited ({how}){said}"))
         .with_hint(format!("see {}", log.display()))
+}
+
+/// The line that says why a node ended. A node that stops in order logs a few more lines after its error.
+fn cause(tail: &str) -> Option<&str> {
+    let last = tail.lines().next_back()?;
+    let error = tail.lines().rfind(|line| line.contains(" ERROR "));
+    error.filter(|_| last.contains(" INFO ")).or(Some(last))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_error_is_reported_rather_than_the_shutdown_that_follows_it() {
+        let evicted = "T ERROR kvnode: evicted\nT  INFO kvnode: stopping\nT  INFO kvnode: stopped";
+        assert_eq!(cause(evicted), Some("T ERROR kvnode: evicted"));
+        let restarted = format!("{evicted}\nkvnode: the port is taken");
+        assert_eq!(cause(&restarted), Some("kvnode: the port is taken"));
+        assert_eq!(cause(""), None);
+    }
 
     #[test]
     fn a_process_is_recognised_by_its_data_directory() {

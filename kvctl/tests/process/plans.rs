@@ -63,7 +63,7 @@ staged       join n4 in zone z1
 applies to   ring epoch 1, plan digest 18a2ac9a0637f81fc4325fbf0fc53ca1
 transfers    8 replicas to move (fewest possible: 8), with about 8.00 MiB of
              user data
-primaries    4 to change (fewest possible: 3)
+primaries    4 partitions get a new primary (fewest possible: 3)
 duration     about 2 s
 imbalance    max-to-mean ratio: replicas 1.00 -> 1.50, primaries 1.00 -> 1.00
 redundancy   3 replicas in 3 zones, tolerates the loss of any one zone
@@ -77,8 +77,8 @@ n1      n4        8         8.00 MiB
 
 warning      zone z2 holds more (uneven-zones)
 warning      no response from n3, so the sizes above may be too low
-warning      the `redundancy` line holds only once all nodes are up
-during plan  any one node can fail without interrupting the service
+warning      redundancy is lower than shown until all nodes are up
+note         any one node can fail without interrupting the service
 ";
 
 pub fn a_move(partition: u32, stage: &str, step: Option<&str>) -> Value {
@@ -275,7 +275,7 @@ fn what_now_could_not_apply_does_not_stay_staged() {
     let refused = fake.run(&join);
     let said = stderr(&refused);
     assert_eq!(refused.status.code(), Some(4), "{said}");
-    assert!(said.contains("plan 2 is in progress; nothing remains staged"), "{said}");
+    assert!(said.contains("plan 2 is in progress; the change was discarded"), "{said}");
     assert_eq!(fake.prints(&["plan", "show"]), "no changes are staged\n");
 }
 
@@ -328,6 +328,27 @@ PLAN  PHASE   EPOCH  APPLIED               MOVED  CHANGES
     let wide = fake.prints(&["migrate", "show", "3", "-o", "wide"]);
     let line = "512 B of 1.00 KiB  256 B/s  2 s  1         77         01234567@77    -             reset\n";
     assert!(wide.contains(line), "{line}\nis not in\n{wide}");
+}
+
+#[test]
+fn a_rollback_warns_if_a_node_with_old_replicas_is_down() {
+    let fake = Fake::new();
+    fake.answers(ORDER, &json!({ "plan": 4 }));
+    let serving = [a_move(5, "serving", Some("serving"))];
+    fake.answers(MIGRATIONS, &json!({ "plans": [a_plan("published", &serving)] }));
+    for (name, is_warned) in [("n1", true), ("n2", false)] {
+        let mut status = crate::support::status(true);
+        status["nodes"] = json!([{
+            "id": "00000000-0000-0000-0000-000000000001", "name": name, "zone": "z1", "weight": 1,
+            "client_address": "127.0.0.1:1", "peer_address": "127.0.0.1:2", "health": "down",
+            "stage": "spare", "state": "draining", "primaries": 0, "replicas": 0, "info": null,
+        }]);
+        fake.answers("GET_v1_admin_status", &status);
+        let done = fake.run(&["migrate", "rollback", "--yes"]);
+        let said = stderr(&done);
+        assert_eq!(stdout(&done), "plan 4 started\n", "{said}");
+        assert_eq!(said.contains(&format!("until these nodes are up again: {name}")), is_warned);
+    }
 }
 
 #[test]

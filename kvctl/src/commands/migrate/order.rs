@@ -1,10 +1,10 @@
 //! `kvctl migrate pause`, `resume`, `cancel`, `rollback` and `end-grace`: orders to a plan.
 
-use kvapi::Client;
 use kvapi::plans::{
     MIGRATIONS_PATH, Migrations, ORDER_PATH, PlanAction, PlanActionRequest, PlanAnswer, PlanPhase,
     PlanRecord,
 };
+use kvapi::{Client, Health};
 
 use super::{find, purpose};
 use crate::exit::{Exit, Failure};
@@ -23,6 +23,11 @@ pub struct Args {
 
 /// Runs the command.
 pub async fn run(globals: &Globals, order: PlanAction, args: &Args) -> Result<(), Failure> {
+    if order == PlanAction::Rollback
+        && let Ok(Some(warning)) = old_owners_down(&globals.client(), args.plan).await
+    {
+        note(&warning);
+    }
     let plan = if args.yes { args.plan } else { confirmed(globals, order, args.plan).await? };
     let request = PlanActionRequest { order, plan };
     let answer: PlanAnswer = globals.client().order(ORDER_PATH, &request).await?;
@@ -43,6 +48,21 @@ pub async fn run(globals: &Globals, order: PlanAction, args: &Args) -> Result<()
     }
     note(next);
     Ok(())
+}
+
+/// A warning if a rollback would wait for nodes that are down.
+async fn old_owners_down(client: &Client, id: Option<u64>) -> Result<Option<String>, Failure> {
+    let plan = subject(client, id).await?;
+    if plan.phase != PlanPhase::Published || plan.can_roll_back {
+        return Ok(None);
+    }
+    let gave_up = |name: &str| plan.moves.iter().any(|it| it.lose.as_deref() == Some(name));
+    let nodes = client.status().await?.nodes;
+    let down = nodes.iter().filter(|node| node.health == Health::Down).map(|it| it.name.as_str());
+    let names = down.filter(|name| gave_up(name)).collect::<Vec<_>>().join(", ");
+    Ok((!names.is_empty()).then(|| {
+        format!("warning: the rollback will be blocked until these nodes are up again: {names}")
+    }))
 }
 
 /// Asks for confirmation if the order needs it, and returns the plan that the user has confirmed it for.

@@ -127,8 +127,12 @@ fn summary(plan: &PlanRecord) -> String {
     if let Some(left) = plan.eta_ms {
         copied.push_str(&format!(", {}/s, {} left", bytes(plan.bytes_per_second), span(left)));
     }
-    let moves =
-        format!("{} (fewest possible: {}): {}", plan.moves.len(), plan.copies_min, plan.stages());
+    // A rollback moves replicas without transferring them.
+    let fewest = match plan.copies_min {
+        0 => String::new(),
+        fewest => format!(" (fewest possible: {fewest})"),
+    };
+    let moves = format!("{}{fewest}: {}", plan.moves.len(), plan.stages());
     let mut text = [
         entry("plan", &format!("{}: {}", plan.id, purpose(plan))),
         entry("phase", &phase),

@@ -1,5 +1,7 @@
 //! `kvctl migrate why`: what a plan and its moves wait for, and the command that helps.
 
+use std::collections::BTreeSet;
+
 use kvapi::plans::{WHY_PATH, WhyAnswer};
 
 use crate::exit::Failure;
@@ -28,9 +30,10 @@ pub async fn run(
 
 fn in_words(told: &WhyAnswer) -> String {
     let mut text = String::new();
-    let tried = |command: &Option<String>| match command {
-        Some(command) => entry("", &format!("try: {command}")),
-        None => String::new(),
+    let mut suggested = BTreeSet::new();
+    let mut tried = |command: &Option<String>| match command {
+        Some(command) if suggested.insert(command.clone()) => entry("", &format!("try: {command}")),
+        Some(_) | None => String::new(),
     };
     if let Some(plan) = &told.plan {
         let label = format!("plan {}", plan.plan);
@@ -85,5 +88,8 @@ mod tests {
                     blocked      9 moves (partitions 0, 1, 2, 3, 4, 5, 6, 7, ...): the target n4 is down\n\
                     \x20            try: start n4, or: kvctl migrate cancel\n";
         assert_eq!(in_words(&told), want);
+
+        let twice = WhyAnswer { causes: [&told.causes[..], &told.causes].concat(), ..told };
+        assert_eq!(in_words(&twice).matches("try:").count(), 1);
     }
 }

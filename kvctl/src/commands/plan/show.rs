@@ -52,7 +52,7 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
         entry(
             "primaries",
             &format!(
-                "{} to change (fewest possible: {})",
+                "{} partitions get a new primary (fewest possible: {})",
                 preview.primaries_moved, preview.primaries_moved_min
             ),
         ),
@@ -83,7 +83,7 @@ fn in_words(globals: &Globals, preview: &PlanPreview) -> String {
         text.push_str(&entry("warning", &caution));
     }
     for risk in &preview.risks {
-        text.push_str(&entry("during plan", risk));
+        text.push_str(&entry("note", risk));
     }
     text
 }
