@@ -41,6 +41,12 @@ pub enum CommandError {
         /// The name.
         name: NodeName,
     },
+    /// A plan is to be cancelled or paused after its cut-over.
+    #[error("it is too late to cancel or pause plan {plan}: its ring is already in use")]
+    AlreadyPublished {
+        /// The plan.
+        plan: migration::PlanId,
+    },
     /// A node is to be replaced that owns nothing.
     #[error("{name} is not in the ring, so there is nothing to replace")]
     NothingToReplace {

@@ -236,7 +236,12 @@ pub async fn act(
     let current = || view.state.current_plan().map(|plan| plan.id);
     let plan = plan.or_else(current).ok_or(CommandError::NoPlan)?;
     let at_ms = clock::wall_ms();
-    // Once the ring is published, nothing that is left of the plan can wait.
+    let was_published =
+        view.state.plan(plan).is_some_and(|it| matches!(it.phase, Phase::Published { .. }));
+    if was_published && matches!(action, PlanAction::Cancel | PlanAction::Pause) {
+        return Err(CommandError::AlreadyPublished { plan });
+    }
+    // Nothing that is left of an ended plan can wait.
     if matches!(action, PlanAction::Pause | PlanAction::Resume)
         && let Some(published) = view.state.plan(plan).filter(|plan| !plan.is_moving())
         && (action == PlanAction::Pause || matches!(published.phase, Phase::Aborted { .. }))
@@ -253,8 +258,6 @@ pub async fn act(
             return propose(service, rollback_order(&view.state, plan, at_ms)?, deadline).await;
         }
     };
-    let was_published =
-        view.state.plan(plan).is_some_and(|it| matches!(it.phase, Phase::Published { .. }));
     match order(service, command, deadline).await {
         // The plan has finished since, perhaps by an earlier attempt of this command.
         Err(CommandError::Cluster(ClusterRefusal::WrongPhase { .. }))

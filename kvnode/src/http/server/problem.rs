@@ -153,6 +153,13 @@ pub fn of_order(error: &CommandError, view: Option<&View>) -> Refusal {
              node, start another node, then `kvctl replace {name} NEW`"
         )),
         CommandError::NoReplacement { name: _ } => problem(ProblemCode::NoSuchNode),
+        CommandError::AlreadyPublished { plan } => {
+            let can_undo = |view: &View| Some(can_roll_back(view, view.state.plan(*plan)?));
+            problem(ProblemCode::WrongPhase).with_hint(match view.and_then(can_undo) {
+                Some(true) => "kvctl migrate rollback",
+                Some(false) | None => "kvctl status",
+            })
+        }
         CommandError::NothingToReplace { name: _ } => {
             problem(ProblemCode::NoSuchNode).with_hint("kvctl status")
         }

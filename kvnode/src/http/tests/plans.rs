@@ -540,6 +540,19 @@ async fn why_names_the_replacement_of_a_node_that_blocks_a_plan() {
 }
 
 #[tokio::test]
+async fn a_published_plan_is_too_late_to_cancel_or_pause() {
+    let (operator, path) = (Operator::new().await, "/v1/admin/migrations/order");
+    operator.join_n4().await;
+    operator.serve().await;
+    for order in ["cancel", "pause"] {
+        let body = json!({ "order": order });
+        let problem = operator.refused(path, body, (409, "wrong-phase", None)).await;
+        assert!(problem["detail"].to_string().contains("ring is already in use"), "{problem}");
+        assert_eq!(problem["hint"], "kvctl migrate rollback");
+    }
+}
+
+#[tokio::test]
 async fn a_second_rollback_is_described_as_undoing_the_first() {
     let operator = Operator::new().await;
     operator.post("/v1/admin/settings", json!({ "grace_ms": 3_153_600_000_000_u64 })).await;
