@@ -187,7 +187,7 @@ pub fn require_confirmable(consequence: &str, is_confirmed: bool) -> Result<(), 
     if is_confirmed || is_interactive() {
         return Ok(());
     }
-    let message = format!("{consequence} This needs confirmation, so nothing was changed.");
+    let message = format!("this command needs confirmation, so nothing was changed. {consequence}");
     Err(Failure::usage(message).with_hint("pass --yes to confirm without a terminal"))
 }
 

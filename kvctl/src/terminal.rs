@@ -54,8 +54,17 @@ pub fn draw(line: &str) {
         return;
     };
     let columns = size(io::stderr()).map_or(COLUMNS_DEFAULT, |size| size.columns);
-    *last = whole_clauses(line, columns.saturating_sub(COLUMNS_FREE)).to_owned();
+    *last = shortened(line, columns.saturating_sub(COLUMNS_FREE));
     say(&format!("\r{last}\x1b[K"));
+}
+
+/// A line that fits into so many columns, with a mark if its end is left out.
+fn shortened(line: &str, columns: usize) -> String {
+    const MARK: &str = " ...";
+    match line.chars().count() <= columns {
+        true => line.to_owned(),
+        false => format!("{}{MARK}", whole_clauses(line, columns.saturating_sub(MARK.len()))),
+    }
 }
 
 /// The start of a line that fits into so many columns. Only a first clause that is too long is cut.
@@ -89,11 +98,14 @@ fn say(text: &str) {
 
 #[cfg(test)]
 mod tests {
-    use super::whole_clauses;
+    use super::shortened;
 
     #[test]
-    fn a_long_line_ends_with_a_whole_clause() {
-        let shown = [3, 6, 7, 15, 16].map(|columns| whole_clauses("täken 3, 9 s ago", columns));
-        assert_eq!(shown, ["täk", "täken", "täken 3", "täken 3", "täken 3, 9 s ago"]);
+    fn a_long_line_ends_with_a_whole_clause_and_a_mark() {
+        let shown = [7, 10, 11, 15, 16].map(|columns| shortened("täken 3, 9 s ago", columns));
+        assert_eq!(
+            shown,
+            ["täk ...", "täken ...", "täken 3 ...", "täken 3 ...", "täken 3, 9 s ago"]
+        );
     }
 }

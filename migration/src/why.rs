@@ -178,16 +178,16 @@ fn running(
         Step::Pending => ("waiting for other moves to finish copying".to_owned(), None),
         Step::Copying => {
             let progress = &subject.progress;
-            if progress.bytes_total == 0 && progress.last_error.is_none() {
-                return (format!("the transfer to {target} is about to start"), None);
-            }
-            let mut reason = format!(
-                "copying to {target}: {} of {}, {}/s; the throttle allows {}/s per node",
-                readable_bytes(progress.bytes_done),
-                readable_bytes(progress.bytes_total),
-                readable_bytes(progress.bytes_per_second),
-                readable_bytes(bytes_per_second),
-            );
+            let mut reason = match progress.bytes_total {
+                0 => format!("the transfer to {target} is about to start"),
+                total => format!(
+                    "copying to {target}: {} of {}, {}/s; the throttle allows {}/s per node",
+                    readable_bytes(progress.bytes_done),
+                    readable_bytes(total),
+                    readable_bytes(progress.bytes_per_second),
+                    readable_bytes(bytes_per_second),
+                ),
+            };
             if let Some(error) = &progress.last_error {
                 reason.push_str(&match progress.failures {
                     0 | 1 => format!("; an earlier attempt failed: {error}"),

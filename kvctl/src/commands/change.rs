@@ -86,7 +86,7 @@ fn others_staged(staged: &[String]) -> Failure {
     let message =
         format!("--now cannot be used while changes are already staged: {}", staged.join(", "));
     Failure::new(Exit::Conflict, message).with_hint(
-        "apply the staged changes with `kvctl plan apply`, or discard them with `kvctl plan clear`",
+        "review them with `kvctl plan show`, then run `kvctl plan apply` or `kvctl plan clear`",
     )
 }
 

@@ -15,7 +15,7 @@ fn a_plan_is_followed_on_one_line_of_which_an_interrupt_leaves_nothing() {
     let mut terminal = Terminal::start(&mut fake.command(&["migrate", "watch"]));
     let line = "[=>          ] moving; 1.00 of 2.00 KiB, 512 B/s, 2 s left; replicas: 1 pending, 1 copying";
     let seen = wait_for(|| terminal.picture(), |seen| seen.has("moving"));
-    assert_eq!(seen.lines, [&line[..58]], "room is left for what ctrl-c prints");
+    assert_eq!(seen.lines, [format!("{} ...", &line[..58])], "room is left for what ctrl-c prints");
     terminal.interrupt();
     assert_eq!(terminal.wait().code(), Some(130));
     let left = terminal.picture();

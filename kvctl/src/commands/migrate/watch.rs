@@ -218,7 +218,7 @@ fn tell(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure> {
         } else {
             note(&format!("The grace period ends at {at}."));
             note("Run `kvctl migrate end-grace` to end it now.");
-            note("If the plan replaced a dead node, run `kvctl remove DEAD_NODE` instead.");
+            note("If a node is down, `kvctl status` shows what to do about it.");
         }
     }
     Ok(())
