@@ -90,8 +90,8 @@ impl PlanPreview {
     pub fn ended_plans(&self) -> Vec<String> {
         let cancelled = self.cancels.map(|plan| {
             format!(
-                "Plan {plan} is running and will be cancelled. Any of its changes that the new plan \
-                 does not make will be staged again."
+                "Plan {plan} is running and will be cancelled. Its changes to the dead node are \
+                 dropped. Its other changes will be staged again."
             )
         });
         let ended = self.ends_rollback_of.map(|plan| {
