@@ -76,7 +76,7 @@ impl Level {
     /// The level since which nodes report their number of shards, and partitions sleep on all shards.
     pub const THIRTEENTH: Self = Self(13);
     /// The newest level that this program supports. It supports all earlier ones, too.
-    pub const NEWEST: Self = Self::TWELFTH;
+    pub const NEWEST: Self = Self::THIRTEENTH;
 
     /// Its number.
     #[must_use]

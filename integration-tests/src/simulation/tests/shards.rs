@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use kvcore::identity::Fence;
-use kvcore::{Event, GroupId, Level};
+use kvcore::{Event, GroupId};
 
 use super::seeds::{number, run_all};
 use super::sleep::{all_sleep, sleepy};
@@ -53,11 +53,9 @@ fn all_partitions_sleep_between_nodes_with_different_shards() {
         stage.run(5 * SECONDS);
         counts.insert(stage.world.nodes[node].process.as_ref().unwrap().core.shards.get());
         stage.write(stage.leader(), "k", "v");
-        if Level::NEWEST >= Level::THIRTEENTH {
-            stage.within(10 * SECONDS, "all partitions to sleep", all_sleep);
-            stage.run(3 * SECONDS);
-            assert!(all_sleep(&stage.world));
-        }
+        stage.within(10 * SECONDS, "all partitions to sleep", all_sleep);
+        stage.run(3 * SECONDS);
+        assert!(all_sleep(&stage.world));
     }
     assert!(counts.len() > 1, "{counts:?}");
     stage.ends_well();
