@@ -37,7 +37,7 @@ fn is_outside_ring(error: &ClientError) -> bool {
 async fn remove_at_once(globals: &Globals, node: NodeName, yes: bool) -> Result<(), Failure> {
     let consequence = format!(
         "{node} is not in the ring, so removing it needs no plan. Once removed, {node} cannot rejoin \
-         with its current data directory."
+         with its old data directory."
     );
     output::confirm(&consequence, yes)?;
     let request = RemoveNodeRequest { node: node.clone() };
