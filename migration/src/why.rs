@@ -181,7 +181,7 @@ fn running(
             let mut reason = match progress.bytes_total {
                 0 => format!("the transfer to {target} is about to start"),
                 total => format!(
-                    "copying to {target}: {} of {}, {}/s; the throttle allows {}/s per node",
+                    "copying to {target}: {} of {}, {}/s; the throttle allows an average of {}/s per node",
                     readable_bytes(progress.bytes_done),
                     readable_bytes(total),
                     readable_bytes(progress.bytes_per_second),

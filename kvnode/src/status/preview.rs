@@ -181,7 +181,7 @@ fn risks(view: &View, plan: &RingPlan) -> Vec<String> {
         fatal => {
             let most = fatal.iter().map(|(_, stopped)| *stopped).max().unwrap_or(0);
             let names = any_of(fatal.iter().map(|(name, _)| name));
-            format!("if {names} fails, up to {most} partitions are unavailable until it returns")
+            format!("if {names} fails during the plan, up to {most} partitions are unavailable until it returns")
         }
     });
     let mut zones: Vec<_> = view.ring.nodes().iter().map(|node| &node.zone).collect();
@@ -193,7 +193,10 @@ fn risks(view: &View, plan: &RingPlan) -> Vec<String> {
         .filter(|zone| stopped(view, |owner| gone(owner) || zone_of(owner) == Some(**zone)) > 0);
     let fatal: Vec<&str> = fatal.map(|zone| zone.as_str()).collect();
     if !fatal.is_empty() {
-        risks.push(format!("if zone {} fails, some partitions become unavailable", any_of(fatal)));
+        risks.push(format!(
+            "if zone {} fails during the plan, some partitions become unavailable",
+            any_of(fatal)
+        ));
     }
     let mut sources = sorted(
         plan.flows.iter().filter(|flow| gone(flow.source)).map(|flow| name_of(view, flow.source)),

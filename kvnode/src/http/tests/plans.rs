@@ -259,7 +259,10 @@ async fn a_change_that_breaks_a_rule_is_refused_by_its_name_and_not_staged() {
     // Its copies are lost already, so that nothing is lowered by giving it up.
     let draft = operator.stage(json!([{ "change": "remove", "node": "n2" }])).await;
     let risk = draft["preview"]["risks"][0].as_str().unwrap();
-    assert_eq!(risk, "if n1 or n3 fails, up to 16 partitions are unavailable until it returns");
+    assert_eq!(
+        risk,
+        "if n1 or n3 fails during the plan, up to 16 partitions are unavailable until it returns"
+    );
 
     operator.post("/v1/admin/plan/clear", json!({})).await;
     let health = vec![(NodeId::from_u128(1), Health::Down), (NodeId::from_u128(2), Health::Up)];
