@@ -227,10 +227,12 @@ fn a_node_accepts_only_a_first_state_that_names_it_and_displaces_no_cluster() {
     let state = three_nodes();
     let seed = |cluster| SeedInCluster { address: "s".to_owned(), cluster: ClusterId(cluster) };
     assert_eq!(bootstrap::check_offer(node(1), &state, Some(&seed(77))), Ok(()));
-    bootstrap::check_offer(node(1), &state, Some(&seed(78))).unwrap_err();
-    bootstrap::check_offer(node(4), &state, None).unwrap_err();
+    assert_eq!(bootstrap::check_offer(node(1), &state, Some(&seed(78))), Err(seed(78).to_string()));
+    let error = bootstrap::check_offer(node(4), &state, None).unwrap_err();
+    assert_eq!(error, "this node is not one of the initial nodes");
     let later = ClusterState { revision: Revision(2), ..state };
-    bootstrap::check_offer(node(1), &later, None).unwrap_err();
+    let error = bootstrap::check_offer(node(1), &later, None).unwrap_err();
+    assert_eq!(error, "invalid initial cluster state");
 }
 
 /// Reports of three nodes, of which n1 and n2 reach each other only through n3.

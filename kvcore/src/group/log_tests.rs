@@ -1,6 +1,7 @@
 use bytes::Bytes;
+use raft::StorageError::{Compacted, LogTemporarilyUnavailable, Unavailable};
 use raft::eraftpb::Entry;
-use raft::{GetEntriesContext, Storage};
+use raft::{Error, GetEntriesContext, Storage};
 
 use super::birth::{BIRTH, Birth};
 use super::log::GroupLog;
@@ -35,7 +36,7 @@ fn a_new_leaders_entries_take_the_place_of_unapplied_ones() {
     assert_eq!(log.last(), LogIndex(8));
     let terms: Vec<_> = (1..=8).map(|index| log.term(index).unwrap()).collect();
     assert_eq!(terms, [1, 2, 2, 2, 2, 2, 3, 3]);
-    assert!(log.term(9).is_err());
+    assert!(matches!(log.term(9), Err(Error::Store(Unavailable))));
     assert_eq!(indexes(&log, 6, 9, u64::MAX).unwrap(), [6, 7, 8]);
 }
 
@@ -45,8 +46,8 @@ fn a_truncated_log_remembers_the_term_before_it_and_nothing_older() {
     assert_eq!(log.truncate(LogIndex(9)), Some((LogIndex(2), LogIndex(7))), "not beyond applied");
     assert_eq!(log.first_index().unwrap(), 7);
     assert_eq!(log.term(6).unwrap(), 2);
-    assert!(log.term(5).is_err());
-    assert!(indexes(&log, 6, 8, u64::MAX).is_err());
+    assert!(matches!(log.term(5), Err(Error::Store(Compacted))));
+    assert!(matches!(indexes(&log, 6, 8, u64::MAX), Err(Error::Store(Compacted))));
     assert_eq!(indexes(&log, 7, 9, u64::MAX).unwrap(), [7, 8]);
     assert_eq!(log.truncate(LogIndex(6)), None);
     assert!(log.progress.log_bytes <= 500, "{}", log.progress.log_bytes);
@@ -67,7 +68,10 @@ fn entries_that_nobody_needs_leave_memory_once_they_are_applied() {
     for (unneeded, first_kept) in [(4, 5), (10, 8)] {
         let mut log = log(10, 7);
         log.trim(u64::MAX, LogIndex(unneeded));
-        assert!(indexes(&log, first_kept - 1, 11, u64::MAX).is_err());
+        assert!(matches!(
+            indexes(&log, first_kept - 1, 11, u64::MAX),
+            Err(Error::Store(LogTemporarilyUnavailable))
+        ));
         assert_eq!(indexes(&log, first_kept, 11, u64::MAX).unwrap()[0], first_kept);
     }
 }
@@ -76,14 +80,14 @@ fn entries_that_nobody_needs_leave_memory_once_they_are_applied() {
 fn entries_that_left_memory_are_asked_for_and_lent_once() {
     let mut log = log(10, 9);
     log.trim(200, LogIndex(0));
-    assert!(indexes(&log, 3, 6, u64::MAX).is_err());
+    assert!(matches!(indexes(&log, 3, 6, u64::MAX), Err(Error::Store(LogTemporarilyUnavailable))));
     let wanted = log.take_wanted_entries();
     assert_eq!(wanted.len(), 1);
     assert_eq!((wanted[0].low, wanted[0].high), (LogIndex(3), LogIndex(6)));
     log.lend(LogIndex(3), vec![entry(3, 2), entry(4, 2)]);
     assert_eq!(indexes(&log, 3, 6, u64::MAX).unwrap(), [3, 4]);
     log.end_loan();
-    assert!(indexes(&log, 3, 6, u64::MAX).is_err());
+    assert!(matches!(indexes(&log, 3, 6, u64::MAX), Err(Error::Store(LogTemporarilyUnavailable))));
     assert_eq!(indexes(&log, 10, 11, u64::MAX).unwrap(), [10], "the rest stays in memory");
 }
 

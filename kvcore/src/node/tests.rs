@@ -21,7 +21,7 @@ use crate::cluster::{
     ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, Departure, Health, PlanProposal,
     apply,
 };
-use crate::event::{Event, Refusal, Reply};
+use crate::event::{Effect, Event, Refusal, Reply};
 use crate::group::Role;
 use crate::ids::{GroupId, Revision, Version};
 use crate::level::Level;
@@ -253,9 +253,22 @@ fn the_whole_cluster_comes_back_after_every_node_restarted() {
 #[test]
 fn a_heartbeat_of_an_unknown_node_changes_nothing() {
     let (mut trio, _) = with_leader(0);
-    let heartbeat = NodeHeartbeat { revision: crate::Revision(99), ..NodeHeartbeat::default() };
-    trio.deliver(0, 77, PeerMessage::Heartbeat(heartbeat));
-    trio.step();
+    trio.run_for(Duration::from_secs(2));
+    trio.lone_turn(0);
+    let known = trio.view(0).revision;
+    let heartbeat =
+        NodeHeartbeat { revision: Revision(known.get() + 100), ..NodeHeartbeat::default() };
+    let mut view_requests_after = |sender| {
+        trio.deliver(0, sender, PeerMessage::Heartbeat(heartbeat));
+        let recipient = |effect: Effect<u64>| match effect {
+            Effect::Send { to, message: PeerMessage::ViewRequest { .. } } => Some(to),
+            _ => None,
+        };
+        trio.lone_turn(0).into_iter().filter_map(recipient).collect::<Vec<NodeId>>()
+    };
+    assert_eq!(view_requests_after(77), Vec::<NodeId>::new());
+    assert_eq!(view_requests_after(1), [node_id(1)], "the same heartbeat from a member");
+    assert_eq!(trio.view(0).revision, known);
 }
 
 /// The state after a plan that takes a node out of every group, published, with the node alive.

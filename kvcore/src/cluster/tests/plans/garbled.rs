@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::cluster::ViewError;
 
 /// States of a cluster that is changed, and commands that were meant for one of them.
 fn stages() -> (Vec<ClusterState>, Vec<ClusterCommand>) {
@@ -134,7 +135,8 @@ fn group_0_can_count_on_whatever_it_was_told() {
         [revision, directory, replica, plan]
     };
     for state in last(&log.state) {
-        assert!(state.check().is_err(), "{state:?}");
+        let rule = "counters are far from their end";
+        assert_eq!(state.check(), Err(ViewError::Inconsistent { rule }), "{state:?}");
     }
 }
 
@@ -159,9 +161,10 @@ fn a_state_with_crowded_groups_is_none() {
     let next = log.state.next_replica.get();
     let mut state = ClusterState { next_replica: ReplicaId(next + 1000), ..log.state.clone() };
     assert_eq!(state.check(), Ok(()));
+    let crowded = Err(ViewError::Inconsistent { rule: "a group has a handful of members" });
     state.replicas[0] = crowd(next);
-    assert!(state.check().is_err());
+    assert_eq!(state.check(), crowded);
     state.replicas[0].truncate(1);
     state.group0 = crowd(next + 500);
-    assert!(state.check().is_err());
+    assert_eq!(state.check(), crowded);
 }
