@@ -163,7 +163,10 @@ mod tests {
                 .await
                 .unwrap_err();
         assert!(refusal.to_string().starts_with("n3 is still connected to n1"), "{refusal}");
-        assert!(find(&service, Instant::now()).await.is_err(), "nor is it proposed");
+        let Err(error) = find(&service, Instant::now()).await else {
+            panic!("n3 was proposed for eviction")
+        };
+        assert!(matches!(error, CommandError::StillReached { .. }), "{error}");
     }
 
     #[tokio::test]

@@ -254,7 +254,7 @@ async fn before_the_founding_every_request_is_refused() {
     let node = Node::start(config("n1", dir.path())).await.unwrap();
     let written = node.router().write(put("k", b"v"), within(PATIENCE)).await;
     assert_eq!(written.unwrap_err(), RequestError::NotInitialised);
-    assert!(node.router().ready().is_err());
+    assert_eq!(node.router().ready().unwrap_err(), ["the cluster is not initialised"]);
     assert_eq!(node.info().registration_state, RegistrationState::Waiting);
     node.stop().await;
 }

@@ -89,6 +89,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 mod tests {
     use std::sync::atomic::{AtomicU64, Ordering};
 
+    use futures_util::FutureExt;
     use futures_util::future::join_all;
     use tokio::time::sleep;
 
@@ -118,14 +119,16 @@ mod tests {
     #[tokio::test]
     async fn when_the_sender_gives_up_another_caller_sends() {
         let joined = Coalesced::default();
-        let hanging = joined.ask(&1, std::future::pending());
-        let answered = async {
-            sleep(Duration::from_millis(1)).await;
-            joined.ask(&1, async { "answer" }).await
-        };
-        let (gave_up, answer) = tokio::join!(timeout(Duration::from_millis(50), hanging), answered);
-        assert!(gave_up.is_err());
-        assert_eq!(answer, "answer");
+        // The request in flight holds the turn, so the next two callers share one request.
+        let mut in_flight = Box::pin(joined.ask(&1, std::future::pending()));
+        let mut sender = Box::pin(joined.ask(&1, async { "from the sender" }));
+        let mut waiter = Box::pin(joined.ask(&1, async { "from the waiter" }));
+        assert_eq!(in_flight.as_mut().now_or_never(), None::<&str>);
+        assert_eq!(sender.as_mut().now_or_never(), None);
+        assert_eq!(waiter.as_mut().now_or_never(), None);
+        drop(sender);
+        assert_eq!(timeout(Duration::from_secs(20), waiter).await, Ok("from the waiter"));
+        drop(in_flight);
         assert!(lock(&joined.lanes).is_empty());
     }
 }

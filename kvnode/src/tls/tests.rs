@@ -87,7 +87,8 @@ fn new_files_are_taken_once_they_belong_together() {
     let files = authority.directory.path().join("n1");
     let (certificate, key) = authority.issue("ringkv://node/n1");
     fs::write(files.join(CERTIFICATE), certificate).unwrap();
-    credentials.renew().unwrap_err();
+    let error = credentials.renew().unwrap_err().to_string();
+    assert!(error.contains("the private key does not match"), "{error}");
     fs::write(files.join(KEY), key).unwrap();
     assert!(credentials.renew().unwrap());
     assert!(!credentials.renew().unwrap());

@@ -86,7 +86,15 @@ mod tests {
             pending::<()>().await;
         };
         let reads = (0..200).map(|it| turns.take(Some(PartitionId::new(it)), read()));
-        assert!(timeout(10 * PATIENCE, join_all(reads)).await.is_err());
-        assert!(begun.get() <= TURNS + ASIDE_MAX, "{begun:?}");
+        let mut reads = pin!(join_all(reads));
+        for _ in 0..100 {
+            if begun.get() >= TURNS + ASIDE_MAX {
+                break;
+            }
+            timeout(PATIENCE, &mut reads).await.expect_err("no read completes");
+        }
+        // Gives further reads time to start if the limit does not hold.
+        timeout(5 * PATIENCE, &mut reads).await.expect_err("no read completes");
+        assert_eq!(begun.get(), TURNS + ASIDE_MAX);
     }
 }

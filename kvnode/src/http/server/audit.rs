@@ -141,7 +141,8 @@ mod tests {
         let log = AuditLog::open(file.clone()).unwrap();
         let call = AuditedCall::new(&http::Request::new(()).into_parts().0, &Caller::Anybody, None);
         let stuck = log.writing.lock().await;
-        assert!(log.write(&call).await.is_err());
+        let problem = log.write(&call).await.unwrap_err().into_problem();
+        assert_eq!(problem.code, ProblemCode::NotAudited);
         drop(stuck);
         assert!(log.write(&call).await.is_ok());
         assert_eq!(std::fs::read_to_string(file).unwrap().lines().count(), 1);

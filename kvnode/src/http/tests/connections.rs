@@ -248,10 +248,17 @@ async fn connections_over_the_limit_are_told_so() {
         metrics.render(&[]).contains("ringkv_http_connections 1\n")
     })
     .await;
-    // The place may be given back a moment after the count was.
-    let mut fourth = server.connect().await;
-    let answer = fourth.ask("GET /livez", "", b"").await;
-    assert!(matches!(answer.status, 200 | 503));
+    // The slot may be released a moment after the gauge drops.
+    let deadline = Instant::now() + Duration::from_secs(10);
+    loop {
+        let status = server.connect().await.ask("GET /livez", "", b"").await.status;
+        if status == 200 {
+            break;
+        }
+        assert_eq!(status, 503);
+        assert!(Instant::now() < deadline, "the closed connection did not release its slot");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
 }
 
 #[tokio::test]
