@@ -556,7 +556,8 @@ mod tests {
         made.add_authority().expect("added");
         let new_key = fs::read(root.join(AUTHORITY_KEY)).expect("readable");
         fs::write(root.join(AUTHORITY_KEY), key).expect("writable");
-        assert!(made.renew(&[]).is_err(), "the power went off before the new key was there");
+        let error = made.renew(&[]).expect_err("the new key was not written before a crash");
+        assert!(error.to_string().contains("ca.key does not match the newest CA"), "{error}");
         fs::write(root.join(AUTHORITY_KEY), new_key).expect("writable");
         assert_eq!(count(&made), 2);
         assert!(made.authorities().expect("readable").ends_with(&old));
@@ -564,7 +565,8 @@ mod tests {
         assert!(refused.to_string().contains("n1"), "{refused}");
         assert_eq!(made.renew(&[]).expect("renewed").len(), 1);
         made.retire_authorities().expect("retired");
-        assert!(made.retire_authorities().is_err(), "there is nothing to retire");
+        let error = made.retire_authorities().expect_err("only one CA is left");
+        assert!(error.to_string().contains("no old CA to retire"), "{error}");
         assert_eq!(count(&made), 1);
         assert_ne!(made.authorities().expect("readable"), old);
         let of_node = fs::read_to_string(root.join("n1/ca.crt")).expect("readable");
