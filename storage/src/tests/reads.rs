@@ -110,7 +110,8 @@ fn a_hole_in_the_log_is_an_error() {
     let mut fixture = Fixture::with_replica(1);
     fixture.write(vec![append(vec![entry(11, 1, b"a"), entry(13, 1, b"b")])]);
     let fetched = fixture.database.fetch_entries(group(), LogIndex(11), LogIndex(14), 1 << 20);
-    assert!(fetched.is_err());
+    let error = crate::chain(&fetched.unwrap_err());
+    assert!(error.contains("the log has a gap at index 12"), "{error}");
 }
 
 #[test]

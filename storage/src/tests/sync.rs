@@ -65,7 +65,10 @@ fn waiting_requests_share_one_sync_and_writes_do_not_wait_for_it() {
     release.send(()).unwrap();
     assert_eq!(reported.recv_timeout(DEADLINE).unwrap(), SyncId(1));
     begins.recv_timeout(DEADLINE).unwrap();
-    assert!(thread.watch().take_longest() >= asked.elapsed(), "it waits since before");
+    // Discards the duration of the first sync.
+    let _first = thread.watch().take_longest();
+    let waited = asked.elapsed();
+    assert!(thread.watch().take_longest() >= waited, "a sync is timed from its request");
     release.send(()).unwrap();
     assert_eq!(reported.recv_timeout(DEADLINE).unwrap(), SyncId(9));
     assert!(begins.try_recv().is_err(), "eight requests made one sync");
