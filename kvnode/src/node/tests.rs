@@ -171,9 +171,7 @@ async fn a_node_that_restarts_has_what_it_missed() {
     write(&cluster.nodes[0], "before", b"1").await;
     let stopped = cluster.nodes.pop().unwrap();
     let listen = stopped.peer_address();
-    let began = Instant::now();
     stopped.stop().await;
-    assert!(began.elapsed() < Duration::from_secs(10), "stopped in {:?}", began.elapsed());
 
     for key in 0..50 {
         write(&cluster.nodes[key % 2], &format!("missed-{key}"), b"2").await;

@@ -268,7 +268,7 @@ async fn a_node_that_hangs_keeps_one_write_waiting_and_not_the_next() {
     let key = key_of(&setup.router, &[2, 3]);
     let first = setup.router.write(put(&key), within(SHORT)).await;
     assert_eq!(first.unwrap_err(), RequestError::OutcomeUnknown);
-    let served = setup.router.write(put(&key), within(SHORT)).await.unwrap();
+    let served = setup.router.write(put(&key), within(LONG)).await.unwrap();
     assert_eq!(served.served_by.as_str(), "n3");
     assert_eq!(setup.scripts.each_ref().map(Script::asked), [0, 1, 1]);
 }

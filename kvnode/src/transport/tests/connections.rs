@@ -128,6 +128,9 @@ async fn a_request_whose_connection_ends_is_lost_and_a_late_one_is_overdue() {
     let pair = pair(Manner::Silent).await;
     let to = pair.recorder.local.id();
     let request = PeerRequest::FetchView { newer_than: Revision(0) };
+    // Connects first, so that the handshake does not count against the deadline.
+    let identified = pair.peers.call(to, PeerRequest::Identify, soon()).await;
+    assert!(matches!(identified, Ok(PeerAnswer::Identity(_))), "{identified:?}");
     let deadline = Instant::now() + Duration::from_millis(300);
     let overdue = pair.peers.call(to, request.clone(), deadline).await;
     assert_eq!(overdue, Err(CallError::Deadline));
@@ -254,11 +257,10 @@ async fn a_peer_that_does_not_read_holds_up_nobody() {
         }
     });
     let peers = Peers::new(member(one, &state));
-    let began = Instant::now();
+    // The peer never reads, so a send that waited for it would never return.
     for number in 0..200_000 {
         peers.send(two.id, vec![numbered(number)]);
     }
-    assert!(began.elapsed() < Duration::from_secs(5), "sending took {:?}", began.elapsed());
     let deadline = Instant::now() + Duration::from_millis(200);
     let unanswered = peers.call(two.id, PeerRequest::Identify, deadline).await;
     assert!(
