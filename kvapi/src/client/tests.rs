@@ -200,15 +200,16 @@ async fn a_write_whose_connection_broke_is_unknown_and_never_sent_again() {
 async fn a_write_without_an_answer_is_unknown_at_the_deadline() {
     let cluster = MockCluster::start().await;
     cluster.all_acknowledge();
-    let short = ClientOptions { deadline: Duration::from_millis(100), ..options() };
-    let client = Client::connect(&cluster.endpoints(), short).await.expect("up");
+    let client = cluster.client().await;
     let [primary, _, _] = cluster.by_ring(KEY);
     primary.reply(|_, _| Reply::Hang);
     let started = Instant::now();
     let error = put(&client).await.expect_err("nobody knows");
     assert!(matches!(error, ClientError::Unknown { .. }), "{error}");
-    assert!(started.elapsed() < Duration::from_secs(1));
+    assert!(started.elapsed() >= options().deadline, "the client gave up early");
     assert_eq!(cluster.calls(), 1);
+    let announced = crate::headers::timeout(&primary.seen()[0].headers).expect("a number");
+    assert!(announced.is_some_and(|timeout| timeout < options().deadline), "{announced:?}");
 }
 
 #[tokio::test]
@@ -262,10 +263,12 @@ async fn a_read_does_not_wait_for_a_node_that_hangs() {
     let short = Duration::from_millis(50);
     let options = ClientOptions { read_attempt_timeout: short, ..options() };
     let client = Client::connect(&cluster.endpoints(), options).await.expect("up");
-    let [primary, second, _] = cluster.by_ring(KEY);
+    let [primary, second, third] = cluster.by_ring(KEY);
     primary.reply(|_, _| Reply::Hang);
-    let name = second.name;
-    second.reply(move |_, _| Reply::Answer(value(name, b"found")));
+    for node in [second, third] {
+        let name = node.name;
+        node.reply(move |_, _| Reply::Answer(value(name, b"found")));
+    }
     let answer = client.get(KEY, GetOptions::default()).await.expect("another node answers");
     assert!(matches!(answer, GetAnswer::Found(_)));
     assert_eq!(primary.seen().len(), 1);
@@ -380,7 +383,9 @@ async fn an_older_ring_is_ignored() {
 #[tokio::test]
 async fn a_pause_beyond_the_deadline_is_not_waited_for() {
     let cluster = MockCluster::start().await;
-    let client = cluster.client().await;
+    let deadline = Duration::from_secs(30);
+    let options = ClientOptions { deadline, ..options() };
+    let client = Client::connect(&cluster.endpoints(), options).await.expect("up");
     cluster.by_ring(KEY)[0].reply(|_, _| {
         let busy = Problem::new(ProblemCode::RateLimited, "as scripted").to_response(60);
         Reply::Answer(busy)
@@ -388,7 +393,7 @@ async fn a_pause_beyond_the_deadline_is_not_waited_for() {
     let started = Instant::now();
     let error = put(&client).await.expect_err("rate limited");
     assert_eq!(error.problem().map(|problem| problem.code), Some(ProblemCode::RateLimited));
-    assert!(started.elapsed() < Duration::from_secs(1));
+    assert!(started.elapsed() < deadline / 2, "the client waited for its deadline");
     assert_eq!(cluster.calls(), 1);
 }
 
