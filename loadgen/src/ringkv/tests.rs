@@ -161,7 +161,11 @@ impl Pair {
             is_aborted: AtomicBool::new(false),
         };
         let tally = Arc::new(Mutex::new(Tally::new(None)));
-        Worker::new(Arc::new(load), Arc::clone(&tally), client).run().await;
+        let load = Arc::new(load);
+        if matches!(load.pace, Pace::Closed(_)) {
+            tokio::spawn(end_after_two_operations(Arc::clone(&load)));
+        }
+        Worker::new(load, Arc::clone(&tally), client).run().await;
         let tally = tally.lock().expect("no worker panicked");
         tally.report(Duration::from_secs(1))
     }
@@ -171,8 +175,16 @@ impl Pair {
     }
 }
 
-fn briefly() -> Pace {
-    Pace::Closed(Instant::now() + Duration::from_millis(60))
+/// A closed loop that [`end_after_two_operations`] ends long before its time is up.
+fn closed_loop() -> Pace {
+    Pace::Closed(Instant::now() + Duration::from_secs(60))
+}
+
+async fn end_after_two_operations(load: Arc<Load>) {
+    while load.next.load(Ordering::Relaxed) < 2 {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    load.is_ended.store(true, Ordering::Relaxed);
 }
 
 #[tokio::test]
@@ -215,9 +227,11 @@ async fn nodes_that_name_each_other_end_an_operation_and_not_the_run() {
     let pair =
         Pair::start(|nodes| [Behavior::Names(nodes[1].clone()), Behavior::Names(nodes[0].clone())])
             .await;
-    let report = pair.write_all(briefly()).await;
+    // Each operation follows redirects until its timeout.
+    let report = pair.write_all_within(Duration::from_secs(2), closed_loop()).await;
     assert_eq!(report.operations, 0);
     assert_eq!(report.errors.keys().collect::<Vec<_>>(), ["too-many-redirects"]);
+    assert!(report.errors["too-many-redirects"] >= 2, "the run ended early: {report:?}");
 }
 
 #[tokio::test]
@@ -231,7 +245,12 @@ async fn failures_are_counted_by_kind() {
     ];
     for (behavior, kind) in table {
         let pair = Pair::start(|_| [behavior.clone(), behavior.clone()]).await;
-        let report = pair.write_all_within(Duration::from_millis(100), briefly()).await;
+        let report = match behavior {
+            Behavior::Hangs => {
+                pair.write_all_within(Duration::from_millis(100), closed_loop()).await
+            }
+            _ => pair.write_all(closed_loop()).await,
+        };
         assert_eq!(report.operations, 0, "{kind}");
         assert_eq!(report.errors.keys().collect::<Vec<_>>(), [kind]);
         let sent: u64 = pair.calls().iter().sum();
