@@ -133,6 +133,7 @@ async fn kill(
     }
     drop(report);
     hold(Duration::from_millis(700)).await;
+    ledger.wait_acknowledged(40).await?;
     let killed = Instant::now();
     cluster.node(victim).kill()?;
     let mut first: BTreeMap<PartitionId, Duration> = BTreeMap::new();

@@ -9,8 +9,9 @@ use anyhow::{bail, ensure};
 use tokio::task::JoinSet;
 
 use crate::caller::Caller;
-use crate::cluster::{Cluster, Node};
+use crate::cluster::{Cluster, Node, READY_DEADLINE};
 use crate::history::{Call, Outcome};
+use crate::wait::wait_for;
 
 /// Readers at a time while a ledger is read back.
 const READERS: usize = 8;
@@ -80,6 +81,19 @@ impl Ledger {
         totals
     }
 
+    /// Waits until `count` more writes are acknowledged.
+    ///
+    /// # Errors
+    /// If that takes longer than [`READY_DEADLINE`].
+    pub async fn wait_acknowledged(&self, count: usize) -> anyhow::Result<()> {
+        let goal = self.totals().acknowledged + count;
+        wait_for(&format!("{goal} acknowledged writes"), READY_DEADLINE, async || {
+            let totals = self.totals();
+            if totals.acknowledged >= goal { Ok(()) } else { Err(format!("{totals:?}")) }
+        })
+        .await
+    }
+
     /// Reads every key through a node and compares.
     ///
     /// # Errors
@@ -108,6 +122,8 @@ impl Ledger {
         node: usize,
         is_right: fn(u64, Fate, Outcome) -> bool,
     ) -> anyhow::Result<()> {
+        let totals = self.totals();
+        ensure!(totals.acknowledged > 0, "no acknowledged write to check: {totals:?}");
         let all: Vec<(String, (u64, Fate))> =
             self.fates().iter().map(|(key, fate)| (key.clone(), *fate)).collect();
         let mut readers = JoinSet::new();

@@ -38,14 +38,14 @@ async fn a_rolling_restart_under_load_fails_no_write() -> anyhow::Result<()> {
         };
         clients.spawn(writer.run(Arc::clone(&stop)));
     }
-    hold(Duration::from_secs(1)).await;
+    ledger.wait_acknowledged(300).await?;
     for (index, node) in cluster.nodes().iter().enumerate() {
         let (took, status) = node.terminate(LEAVE_DEADLINE).await?;
         println!("{} left within {took:?} under load", node.name);
         ensure!(status.success(), "{} left with {}", node.name, describe(status));
         cluster.restart(index).await?;
         cluster.wait_ready().await?;
-        hold(Duration::from_secs(1)).await;
+        ledger.wait_acknowledged(300).await?;
     }
     stop.store(true, Ordering::Relaxed);
     let mut times = Vec::new();

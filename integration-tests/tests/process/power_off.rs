@@ -34,7 +34,7 @@ async fn survives(loss: Loss) -> anyhow::Result<()> {
     for prefix in ["first", "second"] {
         let options = LoadOptions { prefix, ..LoadOptions::default() };
         let load = Load::start(&cluster.addresses(), &options, &ledger);
-        hold(Duration::from_secs(2)).await;
+        ledger.wait_acknowledged(1000).await?;
         // So that each has written something since its last sync.
         for node in cluster.nodes() {
             disks.hold(&node.name, true)?;

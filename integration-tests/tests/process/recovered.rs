@@ -15,9 +15,10 @@ use kvapi::plans::{PlanPhase, PlanRecord};
 async fn written(cluster: &Cluster) -> anyhow::Result<Arc<Ledger>> {
     let ledger = Arc::new(Ledger::default());
     let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
-    hold(Duration::from_secs(2)).await;
+    ledger.wait_acknowledged(500).await?;
     load.stop().await?;
-    hold(Duration::from_secs(1)).await;
+    // A scrub waits until all replicas have applied the same entries.
+    kvctl_ok(cluster, &["scrub"]).await?;
     Ok(ledger)
 }
 
@@ -84,7 +85,7 @@ async fn an_old_majority_overwrites_nothing_of_what_was_recovered() -> anyhow::R
     recover(&cluster).await?;
     let ledger = Arc::new(Ledger::default());
     let load = Load::start(&cluster.addresses()[..1], &LoadOptions::default(), &ledger);
-    hold(Duration::from_secs(2)).await;
+    ledger.wait_acknowledged(500).await?;
     load.stop().await?;
     println!("writes after the recovery: {:?}", ledger.totals());
     cluster.node(0).kill()?;

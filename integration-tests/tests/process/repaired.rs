@@ -31,7 +31,7 @@ async fn the_copies_of_a_node_that_is_gone_are_restored_without_an_operator() ->
     kvctl_ok(&cluster, &["migrate", "throttle", "--bytes-per-second", "0"]).await?;
     let ledger = Arc::new(Ledger::default());
     let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
-    hold(Duration::from_secs(1)).await;
+    ledger.wait_acknowledged(300).await?;
     cluster.node(LOST).kill()?;
     let killed = Instant::now();
     let finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
@@ -90,7 +90,7 @@ async fn partitions_without_a_majority_keep_no_other_from_being_repaired() -> an
     let cluster = Cluster::start(options).await?;
     let ledger = Arc::new(Ledger::default());
     let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
-    hold(Duration::from_secs(2)).await;
+    ledger.wait_acknowledged(500).await?;
     load.stop().await?;
     repair_after(&cluster, "3s").await?;
     // Of each zone's two nodes one votes in group 0, which must go on.

@@ -2,14 +2,12 @@
 
 use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
 
 use anyhow::ensure;
 use integration_tests::absence::{AbsenceOptions, Midway, run};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
-use integration_tests::wait::hold;
 
 const MIB: u64 = 1 << 20;
 
@@ -58,7 +56,7 @@ async fn a_node_with_an_old_copy_of_its_disk_stops_and_says_why() -> anyhow::Res
     cluster.wait_ready().await?;
     let ledger = Arc::new(Ledger::default());
     let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
-    hold(Duration::from_secs(1)).await;
+    ledger.wait_acknowledged(300).await?;
     load.stop().await?;
 
     node.terminate(READY_DEADLINE).await?;

@@ -76,6 +76,7 @@ async fn a_rollback_after_the_cut_over_keeps_what_was_written_since() -> anyhow:
     let plan = serve(&cluster, 0).await?;
     before.stop().await?;
     let after = load(&cluster, "after", &ledger);
+    ledger.wait_acknowledged(100).await?;
     kvctl_ok(&cluster, &["migrate", "rollback", "--yes"]).await?;
     let back =
         wait_plan(&cluster, "the way back", plan.id, PLAN_DEADLINE, PlanRecord::is_serving).await?;
@@ -148,6 +149,7 @@ async fn a_power_cut_in_the_middle_of_a_migration_only_delays_it() -> anyhow::Re
         cluster.add_spare("z2").await?;
         let ledger = Arc::new(Ledger::default());
         let writes = load(&cluster, "load", &ledger);
+        ledger.wait_acknowledged(100).await?;
         kvctl_ok(&cluster, &["join", "n4"]).await?;
         kvctl_ok(&cluster, &["plan", "apply", "--yes"]).await?;
         let there = |plan: &PlanRecord| plan.at(recorded).count() > 0;

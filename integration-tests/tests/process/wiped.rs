@@ -22,7 +22,7 @@ async fn a_wiped_node_does_not_come_back_as_the_old_one() -> anyhow::Result<()> 
     let ledger = Arc::new(Ledger::default());
     let options = LoadOptions { prefix: "before", ..LoadOptions::default() };
     let load = Load::start(&cluster.addresses(), &options, &ledger);
-    hold(Duration::from_secs(1)).await;
+    ledger.wait_acknowledged(300).await?;
     load.stop().await?;
     let old = cluster.info(WIPED).await?;
 
