@@ -1,7 +1,6 @@
 //! Disks whose syncs hang or are slow, and how often they are asked.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -175,9 +174,10 @@ async fn every_acknowledgement_rests_on_syncs_and_many_share_one() -> anyhow::Re
     let shim = Shim::build()?;
     let cluster = start(&shim).await?;
     write_everywhere(&cluster, "before", &Arc::new(Ledger::default())).await?;
-    for connections in [1_u64, 128] {
+    for (connections, writes) in [(1, 200), (128, 40)] {
         let before = all_syncs(&cluster, &shim)?;
-        let acknowledged = write_over(&cluster, connections).await?;
+        write_over(&cluster, connections, writes).await?;
+        let acknowledged = connections * writes;
         let after = all_syncs(&cluster, &shim)?;
         let durable = after.durable() - before.durable();
         println!(
@@ -187,7 +187,6 @@ async fn every_acknowledgement_rests_on_syncs_and_many_share_one() -> anyhow::Re
             after.fsyncs - before.fsyncs,
             after.ranges - before.ranges,
         );
-        ensure!(acknowledged > 20, "hardly anything was written");
         if connections == 1 {
             ensure!(durable >= 2 * acknowledged, "fewer syncs than two per acknowledged write");
         } else {
@@ -261,33 +260,24 @@ fn all_syncs(cluster: &Cluster, shim: &Shim) -> anyhow::Result<Syncs> {
     Ok(all)
 }
 
-/// Writes over this many connections, one write at a time on each; the acknowledgements.
-async fn write_over(cluster: &Cluster, connections: u64) -> anyhow::Result<u64> {
-    let acknowledged = Arc::new(AtomicU64::new(0));
-    let stop = Arc::new(AtomicBool::new(false));
+/// Makes `writes` sequential writes on each connection. Every write must be acknowledged.
+async fn write_over(cluster: &Cluster, connections: u64, writes: u64) -> anyhow::Result<()> {
     let mut writers = JoinSet::new();
     for connection in 0..connections {
         let mut caller = Caller::new(&cluster.addresses());
-        let (acknowledged, stop) = (Arc::clone(&acknowledged), Arc::clone(&stop));
         writers.spawn(async move {
             let node = usize::try_from(connection % 3)?;
-            for number in 0_u64.. {
-                if stop.load(Ordering::Relaxed) {
-                    break;
-                }
-                let key = format!("counted-{connection}-{}", number % 1000);
+            for number in 0..writes {
+                let key = format!("counted-{connection}-{number}");
                 let timeout = Duration::from_secs(5);
                 let told = caller.call(node, key.as_bytes(), Call::Put(number), timeout).await?;
                 ensure!(matches!(told.outcome, Outcome::Written(_)), "{key}: {told:?}");
-                acknowledged.fetch_add(1, Ordering::Relaxed);
             }
             anyhow::Ok(())
         });
     }
-    hold(Duration::from_secs(2)).await;
-    stop.store(true, Ordering::Relaxed);
     while let Some(writer) = writers.join_next().await {
         writer??;
     }
-    Ok(acknowledged.load(Ordering::Relaxed))
+    Ok(())
 }

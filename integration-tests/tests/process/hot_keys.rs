@@ -1,14 +1,14 @@
 //! One key that everybody reads.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use integration_tests::cluster::{Cluster, ClusterOptions};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::plans::kvctl_ok;
-use integration_tests::wait::hold;
+use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::hot_keys::HotKeys;
 use kvapi::{Client, ClientOptions, GetOptions, IncrementOptions, Routing};
@@ -17,22 +17,23 @@ use tokio::task::JoinSet;
 const KEY: &[u8] = b"everybody";
 const READERS_PER_NODE: usize = 8;
 
-/// Reads the key until told to stop. Nothing that was acknowledged before a read may be missing in it. Returns how many
-/// reads each node served.
+/// Reads the key until told to stop. Nothing that was acknowledged before a read may be missing in it. Adds the nodes
+/// that serve the reads to `servers`.
 async fn read(
     client: Client,
     acknowledged: Arc<AtomicI64>,
     is_over: Arc<AtomicBool>,
-) -> anyhow::Result<BTreeMap<String, u64>> {
-    let mut servers: BTreeMap<String, u64> = BTreeMap::new();
+    servers: Arc<Mutex<BTreeSet<String>>>,
+) -> anyhow::Result<()> {
     while !is_over.load(Ordering::Relaxed) {
         let at_least = acknowledged.load(Ordering::SeqCst);
         let value = client.get(KEY, GetOptions::default()).await?.into_value().context("absent")?;
         let number: i64 = std::str::from_utf8(&value.bytes)?.parse()?;
         ensure!(number >= at_least, "{number} was read after {at_least}: {:?}", value.meta);
-        *servers.entry(value.meta.served_by.context("nobody served it")?).or_default() += 1;
+        let server = value.meta.served_by.context("nobody served it")?;
+        servers.lock().expect("no reader panics").insert(server);
     }
-    Ok(servers)
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -41,13 +42,14 @@ async fn all_replicas_serve_a_hot_key_and_none_an_old_value() -> anyhow::Result<
     let writer = cluster.routing_client(Duration::from_secs(5)).await?;
     writer.increment(KEY, 1, &IncrementOptions::default()).await?;
     let (acknowledged, is_over) = (Arc::new(AtomicI64::new(1)), Arc::new(AtomicBool::new(false)));
+    let servers = Arc::new(Mutex::new(BTreeSet::new()));
     let mut readers = JoinSet::new();
     for node in cluster.nodes() {
         let options = ClientOptions { routing: Routing::Any, ..ClientOptions::default() };
         let client = Client::new(&[node.client_address().parse()?], options);
         for _ in 0..READERS_PER_NODE {
             let (acknowledged, is_over) = (Arc::clone(&acknowledged), Arc::clone(&is_over));
-            readers.spawn(read(client.clone(), acknowledged, is_over));
+            readers.spawn(read(client.clone(), acknowledged, is_over, Arc::clone(&servers)));
         }
     }
     for _ in 0..300 {
@@ -55,13 +57,16 @@ async fn all_replicas_serve_a_hot_key_and_none_an_old_value() -> anyhow::Result<
         acknowledged.store(number, Ordering::SeqCst);
     }
     // Without writes, nobody has to wait for a follower.
-    hold(Duration::from_secs(1)).await;
+    let served_by_all = wait_for("reads from all three replicas", READY_DEADLINE, async || {
+        let seen = servers.lock().expect("no reader panics").clone();
+        if seen.len() == 3 { Ok(()) } else { Err(format!("{seen:?}")) }
+    })
+    .await;
     is_over.store(true, Ordering::Relaxed);
-    let mut servers = BTreeSet::new();
     while let Some(read) = readers.join_next().await {
-        servers.extend(read??.into_keys());
+        read??;
     }
-    ensure!(servers.len() == 3, "{servers:?}");
+    served_by_all?;
 
     let found: HotKeys = serde_json::from_str(&kvctl_ok(&cluster, &["hot", "-o", "json"]).await?)?;
     for (kind, keys) in [("reads", &found.reads), ("writes", &found.writes)] {

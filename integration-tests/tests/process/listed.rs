@@ -1,12 +1,14 @@
 //! Keys that are listed, while their partitions move and their values change.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
-use integration_tests::plans::{finish, kvctl_ok, serve};
+use integration_tests::plans::{PLAN_DEADLINE, finish, kvctl_ok, serve};
+use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
 use kvapi::scan::ScanPage;
 use serde_json::json;
@@ -22,11 +24,17 @@ async fn keys_that_nobody_touches_are_listed_once_and_in_order_while_nodes_join_
     put(&cluster, "still/", KEYS).await?;
     put(&cluster, "{one}/", 50).await?;
     let all: String = (0..KEYS).map(|number| format!("still/{number:05}\n")).collect();
-    let mut listings = 0;
+    let listings = Cell::new(0_u32);
     for plan in [&["join", "n4"][..], &["drain", "n1"]] {
         kvctl_ok(&cluster, plan).await?;
+        let listings_before = listings.get();
         let moved = async {
             let served = serve(&cluster, 0).await?;
+            // The end of the plan cancels the listing that is in progress.
+            wait_for("a listing during the plan", PLAN_DEADLINE, async || {
+                (listings.get() > listings_before).then_some(()).ok_or("none has ended".to_owned())
+            })
+            .await?;
             finish(&cluster, served.id - 1).await
         };
         tokio::pin!(moved);
@@ -51,11 +59,10 @@ async fn keys_that_nobody_touches_are_listed_once_and_in_order_while_nodes_join_
                 }
                 listed = listing => listed?,
             }
-            listings += 2;
+            listings.set(listings.get() + 2);
         }
     }
-    ensure!(listings > 2, "the plans were over before anything was listed");
-    println!("{listings} listings while a node joined and another left");
+    println!("{} listings while a node joined and another left", listings.get());
     cluster.node(0).ended(READY_DEADLINE).await?;
 
     let listed = kvctl_ok(&cluster, &["scan", "{one}/", "--values", "--limit", "2"]).await?;

@@ -1,6 +1,6 @@
 //! Clients of Redis and of HTTP use the same keys, and are told the truth when a leader is killed.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{bail, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, ports};
@@ -33,10 +33,15 @@ async fn redis_clients_use_the_same_keys_and_count_right_while_a_leader_is_kille
     let mut redis = Redis::connect(&port.address()).await?;
 
     // What is stored here is there for HTTP with its end, and the other way round; keys are any bytes.
+    let set_at = Instant::now();
     ensure!(redis.ask("SET greeting hello EX 100").await? == "+OK");
     let found = http(&cluster, &Request::get("/v1/kv/greeting")).await?;
     ensure!(found.body == b"hello" && found.header("kv-expires-at").is_some(), "{found}");
-    ensure!(redis.ask("TTL greeting").await? == ":100");
+    let ttl: u64 = redis.ask("TTL greeting").await?.trim_start_matches(':').parse()?;
+    let elapsed = set_at.elapsed();
+    // The TTL is rounded to the nearest second.
+    let ttl_min = 100_u64.saturating_sub((elapsed + Duration::from_millis(600)).as_secs());
+    ensure!((ttl_min..=100).contains(&ttl), "the TTL is {ttl} after {elapsed:?}");
     http(&cluster, &Request::put("/v1/kv/%00%ff?ttl=50", "\r\n")).await?;
     redis.send(&[b"GETDEL", b"\x00\xff"]).await?;
     ensure!(redis.reply().await? == "\\r\\n");
@@ -54,8 +59,10 @@ async fn redis_clients_use_the_same_keys_and_count_right_while_a_leader_is_kille
     // Each answer is the truth, and the connection outlives the leader.
     let leader = cluster.leader_of(0, b"counter").await?;
     let (mut counted, mut unknown) = (0, 0);
-    for number in 0..400 {
-        if number == 100 {
+    let deadline = Instant::now() + 2 * READY_DEADLINE;
+    while counted < 400 {
+        ensure!(Instant::now() < deadline, "only {counted} increments were acknowledged");
+        if counted == 100 && cluster.node(leader).is_started() {
             cluster.node(leader).kill()?;
         }
         match redis.ask("INCR counter").await?.split_at(1) {
@@ -67,7 +74,7 @@ async fn redis_clients_use_the_same_keys_and_count_right_while_a_leader_is_kille
     }
     let total: u32 = redis.ask("GET counter").await?.parse()?;
     println!("{counted} were counted, of {unknown} that is not known, and there are {total}");
-    ensure!((counted..=counted + unknown).contains(&total) && counted > 200);
+    ensure!((counted..=counted + unknown).contains(&total));
     cluster.finish()
 }
 

@@ -1,20 +1,35 @@
 //! A cluster is restored from disk snapshots that were taken during a plan.
 
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::ensure;
 use integration_tests::cluster::{Cluster, READY_DEADLINE};
 use integration_tests::plans::{PLAN_DEADLINE, kvctl_ok, serve, wait_check, wait_plan};
-use integration_tests::wait::{hold, wait_for};
+use integration_tests::wait::wait_for;
 use kvapi::plans::{MoveRecord, MoveStage};
 
 use crate::histories::{KEYS, count, fill, start};
 use crate::identities::{wait_alarm, wait_values};
 use crate::offline_backup::{backup, restored};
 
-/// Old replicas get entries in batches, a second late, and then learn that they are committed.
-const LEARNER_DELAY: Duration = Duration::from_secs(3);
+/// Waits until n1 has applied all committed entries. Old replicas get entries in delayed batches.
+async fn wait_old_replicas(cluster: &Cluster) -> anyhow::Result<()> {
+    let mut others = Vec::new();
+    for node in 1..cluster.nodes().len() {
+        others.extend(cluster.info(node).await?.replicas.unwrap_or_default());
+    }
+    ensure!(!others.is_empty(), "no node lists its replicas");
+    wait_for("the old replicas to catch up", READY_DEADLINE, async || {
+        let info = cluster.info(0).await.map_err(|error| format!("{error:#}"))?;
+        let old = info.replicas.unwrap_or_default();
+        let has_caught_up = others.iter().all(|other| {
+            old.iter()
+                .any(|it| it.partition == other.partition && it.applied_index >= other.commit_index)
+        });
+        if has_caught_up { Ok(()) } else { Err(format!("{old:?} of {others:?}")) }
+    })
+    .await
+}
 
 /// Three nodes with the value `old`, and a fourth beside n1.
 async fn with_a_spare() -> anyhow::Result<Cluster> {
@@ -48,7 +63,7 @@ async fn the_end_of_a_grace_period_deletes_no_write_that_only_the_drained_node_h
     serve(&cluster, 0).await?;
     snapshot(&cluster, &[1, 2, 3], snapshots.path()).await?;
     fill(&cluster, "lost").await?;
-    hold(LEARNER_DELAY).await;
+    wait_old_replicas(&cluster).await?;
     snapshot(&cluster, &[0], snapshots.path()).await?;
     restore(&cluster, snapshots.path())?;
 
