@@ -1,13 +1,13 @@
 //! Disks that are too slow for the election timeout, and clocks that jump.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
-use integration_tests::plans::{kvctl, kvctl_ok};
+use integration_tests::plans::{PLAN_DEADLINE, kvctl, kvctl_ok};
 use integration_tests::shim::Shim;
 use integration_tests::wait::{hold, wait_for};
 use integration_tests::wire::{Exchange, Reply, Request, Wire};
@@ -35,6 +35,27 @@ async fn set_recommended_timeout(cluster: &Cluster) -> anyhow::Result<()> {
     kvctl_ok(cluster, &command.split(' ').skip(1).collect::<Vec<_>>()).await.map(drop)
 }
 
+/// The Raft term of each replica on n1, or `None` if the replica knows no leader.
+async fn terms(cluster: &Cluster) -> anyhow::Result<Vec<Option<u64>>> {
+    let replicas = cluster.info(0).await?.replicas.context("n1 does not list its replicas")?;
+    Ok(replicas.iter().map(|it| it.leader.is_some().then_some(it.term)).collect())
+}
+
+/// Waits until every partition has kept its leader for a whole election timeout.
+///
+/// A node takes that long to adopt a new timeout, and the recommended timeout grows with the load on the machine.
+async fn wait_stable_leaders(cluster: &Cluster) -> anyhow::Result<()> {
+    let timeout = Duration::from_millis(cluster.status(0).await?.timing.election_timeout_ms);
+    wait_for("stable leaders", PLAN_DEADLINE, async || {
+        let before = terms(cluster).await.map_err(|error| format!("{error:#}"))?;
+        hold(timeout).await;
+        let after = terms(cluster).await.map_err(|error| format!("{error:#}"))?;
+        let is_stable = before == after && after.iter().all(Option::is_some);
+        if is_stable { Ok(()) } else { Err(format!("terms {before:?}, then {after:?}")) }
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_the_recommended_timeout_slow_disks_fail_no_write() -> anyhow::Result<()> {
     let shim = Shim::build()?;
@@ -48,8 +69,7 @@ async fn with_the_recommended_timeout_slow_disks_fail_no_write() -> anyhow::Resu
     let load = Load::start(&cluster.addresses(), &options("before"), &Arc::default());
     set_recommended_timeout(&cluster).await?;
     wait_line(&cluster, "timeouts", "no disk or link is too slow").await?;
-    // Nodes take as long to adopt a timeout as it is.
-    hold(Duration::from_secs(4)).await;
+    wait_stable_leaders(&cluster).await?;
     load.stop().await?;
     wait_for("all leaders to be elected", READY_DEADLINE, async || {
         let status = cluster.status(0).await.map_err(|error| format!("{error:#}"))?;
@@ -59,10 +79,14 @@ async fn with_the_recommended_timeout_slow_disks_fail_no_write() -> anyhow::Resu
 
     let ledger = Arc::new(Ledger::default());
     let load = Load::start(&cluster.addresses(), &options("after"), &ledger);
-    hold(Duration::from_secs(4)).await;
+    let before = terms(&cluster).await?;
+    ledger.wait_acknowledged(72).await?;
     load.stop().await?;
-    let totals = ledger.totals();
-    ensure!(totals.acknowledged > 0 && totals.not_applied + totals.unknown == 0, "{totals:?}");
+    let (totals, after) = (ledger.totals(), terms(&cluster).await?);
+    ensure!(
+        totals.not_applied + totals.unknown == 0,
+        "{totals:?}; terms {before:?}, then {after:?}"
+    );
     cluster.finish()
 }
 
@@ -93,11 +117,11 @@ async fn check_expiry(cluster: &Cluster) -> anyhow::Result<()> {
     let read = answer(cluster, Request::get("/v1/kv/hour")).await?;
     let expires_ms = read.header("kv-expires-at").and_then(|it| it.parse::<u64>().ok());
     ensure!(expires_ms == Some(at), "it was to expire at {at}: {read:?}");
+    let written_at = Instant::now();
     answer(cluster, Request::put("/v1/kv/lock?ttl=2", "v".to_owned())).await?;
-    ensure!(
-        answer(cluster, Request::get("/v1/kv/lock")).await?.status == 200,
-        "it expired at once"
-    );
+    let status = answer(cluster, Request::get("/v1/kv/lock")).await?.status;
+    let elapsed = written_at.elapsed();
+    ensure!(status == 200 || elapsed >= Duration::from_secs(2), "{status} after {elapsed:?}");
     hold(Duration::from_secs(3)).await;
     ensure!(answer(cluster, Request::get("/v1/kv/lock")).await?.status == 404, "the lock lives on");
     Ok(())
