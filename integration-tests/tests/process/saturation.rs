@@ -1,6 +1,7 @@
 //! Writers who give the cluster no rest.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
@@ -10,6 +11,7 @@ use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{PLAN_DEADLINE, finish, kvctl_ok, serve, wait_check};
 use integration_tests::wait::hold;
 use integration_tests::wire::{Exchange, Request, Wire};
+use kvapi::ProblemCode;
 use serde_json::{Value, json};
 
 /// Time that a writer gives a request, and the longest that it may go without an acknowledgement.
@@ -63,7 +65,11 @@ async fn a_join_under_write_saturation_converges_and_no_writer_falls_silent() ->
 /// Many more than the disk can write at a time.
 const LARGE_WRITERS: u8 = 200;
 const LARGE_BYTES: usize = 1 << 20;
+/// An overload lasts at least this long, and until [`SMALL_WRITES_MIN`] small writes are acknowledged.
 const OVERLOAD: Duration = Duration::from_secs(10);
+const SMALL_WRITES_MIN: u32 = 5;
+/// When the test stops waiting for the small writes.
+const OVERLOAD_DEADLINE: Duration = Duration::from_secs(60);
 /// How long whoever was refused waits.
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -72,6 +78,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 struct Answers {
     written: u32,
     refused: u32,
+    /// The rejections whose problem code is `overloaded`.
+    overloaded: u32,
     other: u32,
     longest: Duration,
 }
@@ -81,24 +89,25 @@ async fn more_large_values_than_can_be_written_are_refused_at_once_and_small_one
 -> anyhow::Result<()> {
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let lost_before = leaderships_lost(&cluster);
-    let end = Instant::now() + OVERLOAD;
+    let is_over = Arc::new(AtomicBool::new(false));
     let large = (0..LARGE_WRITERS).map(|number| {
         let request = Request::put(format!("/v1/kv/large-{number}"), vec![number; LARGE_BYTES]);
-        tokio::spawn(write_until(end, cluster.node(0).client_address(), request))
+        tokio::spawn(overload(cluster.node(0).client_address(), request, Arc::clone(&is_over)))
     });
     let large: Vec<_> = large.collect();
-    let request = Request::put("/v1/kv/small".to_owned(), b"value".to_vec());
-    let small = write_until(end, cluster.node(1).client_address(), request).await?;
+    let small = write_small(&cluster).await?;
+    is_over.store(true, Ordering::Relaxed);
     let mut all = Answers::default();
     for writer in large {
         let it = writer.await??;
         all.written += it.written;
         all.refused += it.refused;
+        all.overloaded += it.overloaded;
         all.other += it.other;
         all.longest = all.longest.max(it.longest);
     }
     println!("large: {all:?}\nsmall: {small:?}");
-    ensure!(all.written > 0 && all.refused > 0, "there was no overload, so nothing was shown");
+    ensure!(all.written > 0 && all.overloaded > 0, "there was no overload, so nothing was shown");
     ensure!(all.refused > 10 * all.other, "more is accepted than can be written");
     // Where even the nodes' signs of life come late, leaders are replaced. What the old one had accepted may then be of
     // unknown outcome, and small writes wait for the new one like all others.
@@ -106,7 +115,7 @@ async fn more_large_values_than_can_be_written_are_refused_at_once_and_small_one
         ensure!(all.other == 0 && small.other == 0, "the outcome of writes is unknown");
         ensure!(small.written > small.refused, "small writes have to wait for large ones");
     }
-    ensure!(small.written > 0, "small writes do not get through");
+    ensure!(small.written >= SMALL_WRITES_MIN, "small writes do not get through");
     wait_check(&cluster, PLAN_DEADLINE).await?;
     cluster.finish()
 }
@@ -130,15 +139,15 @@ async fn batches_that_write_many_long_values_anew_leave_others_their_turn() -> a
     let body = json!({"ops": ops}).to_string();
     let batch = Request { body: body.into(), ..Request::new("POST", "/v1/batch") };
     let batch = batch.header("Content-Type", "application/json");
-    let end = Instant::now() + OVERLOAD;
+    let is_over = Arc::new(AtomicBool::new(false));
     let impatient = batch.clone().header("KV-Timeout-Ms", "100");
     let large = (0..20).map(|number| {
         let address = cluster.node(number % 3).client_address();
-        tokio::spawn(write_until(end, address, impatient.clone()))
+        tokio::spawn(overload(address, impatient.clone(), Arc::clone(&is_over)))
     });
     let large: Vec<_> = large.collect();
-    let small = Request::put("/v1/kv/small".to_owned(), b"value".to_vec());
-    let small = write_until(end, cluster.node(1).client_address(), small).await?;
+    let small = write_small(&cluster).await?;
+    is_over.store(true, Ordering::Relaxed);
     for node in cluster.nodes() {
         let resident = node.resident_bytes()?;
         ensure!(resident < RESIDENT_BYTES_MAX, "a node takes {resident} bytes");
@@ -162,15 +171,41 @@ fn leaderships_lost(cluster: &Cluster) -> usize {
     cluster.nodes().iter().map(|node| node.log().matches(": lost ").count()).sum()
 }
 
-async fn write_until(end: Instant, address: String, request: Request) -> anyhow::Result<Answers> {
+/// Repeats an expensive request until `is_over` is set.
+async fn overload(
+    address: String,
+    request: Request,
+    is_over: Arc<AtomicBool>,
+) -> anyhow::Result<Answers> {
+    write_until(address, request, move |_| is_over.load(Ordering::Relaxed)).await
+}
+
+/// Writes a small value through n2 for as long as an [overload](OVERLOAD) lasts.
+async fn write_small(cluster: &Cluster) -> anyhow::Result<Answers> {
+    let began = Instant::now();
+    let request = Request::put("/v1/kv/small", "value");
+    write_until(cluster.node(1).client_address(), request, move |answers| {
+        let has_enough = answers.written >= SMALL_WRITES_MIN;
+        began.elapsed() >= if has_enough { OVERLOAD } else { OVERLOAD_DEADLINE }
+    })
+    .await
+}
+
+async fn write_until(
+    address: String,
+    request: Request,
+    is_done: impl Fn(Answers) -> bool,
+) -> anyhow::Result<Answers> {
     let mut wire = Wire::new(address);
     let mut answers = Answers::default();
-    while Instant::now() < end {
+    while !is_done(answers) {
         let began = Instant::now();
         match wire.exchange(&request, 2 * REQUEST_DEADLINE).await {
             Exchange::Answered(reply) if reply.status < 300 => answers.written += 1,
             Exchange::Answered(reply) if reply.status == 503 => {
                 answers.refused += 1;
+                let code = reply.problem().map(|problem| problem.code);
+                answers.overloaded += u32::from(code == Some(ProblemCode::Overloaded));
                 tokio::time::sleep(PAUSE).await;
             }
             Exchange::Answered(reply) => {
