@@ -21,8 +21,10 @@ impl Fake {
 
     /// What is answered to a call from now on, such as `GET_v1_admin_plan`.
     pub fn answers(&self, call: &str, document: &Value) {
-        let path = self.0.dir.path().join("answers").join(call);
-        fs::write(path, document.to_string()).unwrap();
+        // Renamed into place, because the node may be reading the previous response.
+        let next = self.0.dir.path().join("next-answer");
+        fs::write(&next, document.to_string()).unwrap();
+        fs::rename(next, self.0.dir.path().join("answers").join(call)).unwrap();
     }
 
     /// What is answered to a call once an order was posted.
