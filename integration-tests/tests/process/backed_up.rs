@@ -313,7 +313,7 @@ async fn a_partition_without_a_leader_ends_a_backup_unless_what_is_left_will_do(
         http.get(url).send().await?.error_for_status()?.bytes().await
     });
     futures_util::future::try_join_all(read).await?;
-    Ok(())
+    cluster.finish()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,6 +5,7 @@
 mod store;
 
 use std::fs;
+use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
@@ -19,6 +20,7 @@ use integration_tests::shim::{Calls, Fault, Shim};
 use integration_tests::wait::wait_for;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
+use rustix::process::Signal;
 
 /// Set in a process that is to work on a store, to the directory that holds it.
 const HOME_VARIABLE: &str = "RINGKV_STORE_HOME";
@@ -51,7 +53,7 @@ async fn a_node_that_starts_and_takes_a_copy_may_lose_power_at_any_sync() -> any
     let cluster = Cluster::start(options).await?;
     let (node, ledger) = (cluster.node(VICTIM), Ledger::default());
     let mut caller = Caller::new(&cluster.addresses()[..VICTIM]);
-    for after in points(16, &mut random) {
+    for (strikes, after) in points(16, &mut random).enumerate() {
         node.kill()?;
         // More than the others keep of their logs.
         for number in 0..40 {
@@ -73,6 +75,7 @@ async fn a_node_that_starts_and_takes_a_copy_may_lose_power_at_any_sync() -> any
         let compared = kvctl_ok(&cluster, &["scrub"]).await?;
         ensure!(compared.contains("identical"), "{loss:?} after {after} syncs: {compared}");
         if !has_struck {
+            ensure!(strikes > 0, "the power never failed at a sync");
             let metrics = String::from_utf8(metrics?)?;
             let received = |line: &str| {
                 line.starts_with("ringkv_snapshot_received_bytes_total") && !line.ends_with(" 0")
@@ -157,7 +160,7 @@ fn strike(shim: &Shim, fault: Fault, after: u32, random: &mut SmallRng) -> anyho
     let has_struck = shim.disarm(NAME)?;
     let said = String::from_utf8_lossy(&ended.stderr);
     let is_expected = match fault {
-        Fault::Kill => ended.status.code().is_none(),
+        Fault::Kill => ended.status.signal() == Some(Signal::KILL.as_raw()),
         Fault::NoSpace => false,
         Fault::FailOnce(_) | Fault::FailFromThenOn(_) => {
             ended.status.code() == Some(storage::EXIT_STORE_FAILED)

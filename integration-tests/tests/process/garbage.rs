@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::ledger::Ledger;
+use integration_tests::linearizability::seed_from_environment;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::wire::Connection;
 use rand::rngs::SmallRng;
@@ -32,7 +33,7 @@ async fn garbage_on_the_peer_port_is_closed_and_disturbs_nobody() -> anyhow::Res
     let load = Load::start(&cluster.addresses(), &LoadOptions::default(), &ledger);
 
     let mut random = vec![0; 1 << 20];
-    SmallRng::seed_from_u64(33).fill_bytes(&mut random);
+    SmallRng::seed_from_u64(seed_from_environment()?).fill_bytes(&mut random);
     let talk: Vec<Vec<u8>> = vec![
         b"GET / HTTP/1.1\r\nhost: h\r\n\r\n".to_vec(),
         // A TLS client's greeting, the largest length in either byte order, and nothing but zeros.

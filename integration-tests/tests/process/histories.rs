@@ -306,5 +306,6 @@ async fn a_cutover_restores_an_operators_timed_read_only_mode_between_its_pauses
     }
     let output = cutover.wait_with_output().await?;
     ensure!(output.status.success() && count(&copy, "v").await? == KEYS, "{output:?}");
+    ensure!(count(&source, "v").await? == KEYS, "a write that failed was applied");
     source.finish().and(copy.finish())
 }

@@ -82,7 +82,9 @@ async fn is_noticed(fault: &str, options: RunOptions) -> anyhow::Result<()> {
         Err(error) => {
             let said = format!("{error:#}");
             println!("noticed: {said}");
-            let is_violation = said.contains("no order") || said.contains("was known");
+            // A search that times out finds no order either, and proves nothing.
+            let is_violation =
+                said.contains("no order of the operations") || said.contains("was known");
             ensure!(is_violation, "it failed for another reason: {said}");
             Ok(())
         }

@@ -114,7 +114,8 @@ async fn a_listing_without_a_majority_is_refused_and_the_node_goes_on() -> anyho
         let told = String::from_utf8_lossy(&answer.body);
         ensure!(answer.status == 503 && told.contains("no-leader"), "{path}: {told}");
     }
-    Ok(())
+    cluster.ask(0, "/livez").await?;
+    cluster.finish()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

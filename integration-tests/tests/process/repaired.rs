@@ -136,24 +136,11 @@ async fn partitions_without_a_majority_keep_no_other_from_being_repaired() -> an
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_comes_and_goes_moves_nothing_and_without_a_place_for_copies_it_is_said()
 -> anyhow::Result<()> {
+    check_short_outages_move_nothing().await?;
+
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
-    repair_after(&cluster, "8s").await?;
+    repair_after(&cluster, "1s").await?;
     let lost = cluster.node(2);
-    for _ in 0..3 {
-        lost.kill()?;
-        // Long enough to count as down, too short to be given up.
-        wait_for("the node to be down", READY_DEADLINE, async || {
-            let status = kvctl(&cluster, &["status"]).await.map_err(|error| error.to_string())?;
-            let log = cluster.node(0).log();
-            let is_down = log.matches("node is down").count() > log.matches("node is back").count();
-            is_down.then_some(()).ok_or(String::from_utf8_lossy(&status.stdout).into_owned())
-        })
-        .await?;
-        lost.start()?;
-        cluster.wait_node_ready(2).await?;
-        hold(Duration::from_secs(2)).await;
-    }
-    ensure!(plans(&cluster, 0).await?.is_empty(), "a plan was made for a node that came back");
     lost.kill()?;
     let told = wait_for("the alarm that says what is missing", READY_DEADLINE, async || {
         let check = kvctl(&cluster, &["check"]).await.map_err(|error| error.to_string())?;
@@ -176,4 +163,32 @@ async fn a_node_that_comes_and_goes_moves_nothing_and_without_a_place_for_copies
     cluster.wait_node_ready(2).await?;
     wait_check(&cluster, PLAN_DEADLINE).await?;
     cluster.finish()
+}
+
+/// The cluster has four nodes, so that a repair would have somewhere to put the replicas.
+async fn check_short_outages_move_nothing() -> anyhow::Result<()> {
+    let cluster = Cluster::start(ClusterOptions { nodes: 4, ..ClusterOptions::default() }).await?;
+    repair_after(&cluster, "8s").await?;
+    for _ in 0..3 {
+        // Long enough to count as down, too short to be evicted.
+        let logged_before = cluster.node(0).log().len();
+        cluster.node(LOST).kill()?;
+        wait_logged(&cluster, logged_before, "node is down").await?;
+        cluster.restart(LOST).await?;
+        wait_logged(&cluster, logged_before, "node is back").await?;
+        // Together, the rounds last longer than the repair delay.
+        hold(Duration::from_secs(2)).await;
+    }
+    ensure!(plans(&cluster, 0).await?.is_empty(), "a plan was made for a node that came back");
+    cluster.finish()
+}
+
+/// Waits until n1 logs `text` about n4, after the first `offset` bytes of its log.
+async fn wait_logged(cluster: &Cluster, offset: usize, text: &str) -> anyhow::Result<()> {
+    wait_for(text, READY_DEADLINE, async || {
+        let log = cluster.node(0).log().split_off(offset);
+        let is_logged = log.lines().any(|line| line.contains(text) && line.contains("node=n4"));
+        is_logged.then_some(()).ok_or(log)
+    })
+    .await
 }

@@ -73,10 +73,12 @@ async fn old_disk_changes_nothing(cluster: &Cluster, kept_as: &str) -> anyhow::R
     fs::rename(&old, &node.data_dir)?;
     // Also when it is started once more.
     for _ in 0..2 {
+        let logged_before = node.log().len();
         node.start()?;
         let status = node.ended(READY_DEADLINE).await?;
         ensure!(status.success(), "the old node ended with {status}");
-        ensure!(node.log().contains("empty data directory"), "it is not told how to join anew");
+        let log = node.log().split_off(logged_before);
+        ensure!(log.contains("empty data directory"), "it is not told how to join anew");
     }
     let replaced = kvctl(cluster, &["replace", "n2", "--yes"]).await?;
     ensure!(!replaced.status.success(), "nothing new is there to replace n2");

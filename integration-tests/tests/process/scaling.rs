@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
+use integration_tests::caller::Caller;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
@@ -111,6 +112,10 @@ async fn join_cancel_and_join_again_bring_no_stale_key_back() -> anyhow::Result<
     cluster.add_spare("z1").await?;
     let ledger = Arc::new(Ledger::default());
     let writes = load(&cluster, "first", &ledger);
+    let mut caller = Caller::new(&cluster.addresses());
+    for number in 0..64 {
+        caller.put_surely(format!("stale-{number}").as_bytes(), number).await?;
+    }
     kvctl_ok(&cluster, &["join", "n4"]).await?;
     kvctl_ok(&cluster, &["plan", "apply", "--yes"]).await?;
     let there = |plan: &PlanRecord| plan.at(MoveStage::CatchingUp).count() > 0;
@@ -127,11 +132,18 @@ async fn join_cancel_and_join_again_bring_no_stale_key_back() -> anyhow::Result<
     })
     .await?;
     writes.stop().await?;
+    // The cancelled transfers had these keys.
+    kvctl_ok(&cluster, &["del", "--prefix", "stale-", "--yes"]).await?;
     hold.release()?;
+
     kvctl_ok(&cluster, &["join", "n4"]).await?;
     let again = serve(&cluster, plan.id).await?;
     finish(&cluster, again.id - 1).await?;
     wait_check(&cluster, PLAN_DEADLINE).await?;
+    let stale = kvctl_ok(&cluster, &["scan", "stale-"]).await?;
+    ensure!(stale.is_empty(), "deleted keys are back: {stale}");
+    let compared = kvctl_ok(&cluster, &["scrub"]).await?;
+    ensure!(compared.contains("all replicas are identical"), "{compared}");
     ledger.check_everywhere(&cluster).await?;
     cluster.finish()
 }

@@ -129,6 +129,9 @@ async fn gauges_of_copies_and_plans_return_to_zero() -> anyhow::Result<()> {
             let answer = cluster.ask(node, "/metrics").await.map_err(|it| format!("{it:#}"))?;
             let text = String::from_utf8(answer).map_err(|error| error.to_string())?;
             let names = ["ringkv_copies_running{", "ringkv_plan_"];
+            if let Some(name) = names.iter().find(|name| !text.contains(&format!("\n{name}"))) {
+                return Err(format!("{name} is missing"));
+            }
             let gauges = text.lines().filter(|line| names.iter().any(|it| line.starts_with(it)));
             let busy: Vec<&str> = gauges.filter(|line| !line.ends_with(" 0")).collect();
             if busy.is_empty() { Ok(()) } else { Err(busy.join("; ")) }

@@ -99,7 +99,9 @@ fn strategies_say_what_they_cannot_do() {
 #[test]
 fn vnodes_do_not_help_a_hot_key_and_caches_keep_their_keys_on_the_ring() {
     let study = json(&[&["hot-key", "--vnodes", "10,100"], SMALL].concat());
-    for row in study["sheets"]["hot_key"].as_array().unwrap() {
+    let rows = study["sheets"]["hot_key"].as_array().unwrap();
+    assert!(rows.iter().any(|row| number(&row["hot_key"]) > 0.0), "{rows:?}");
+    for row in rows {
         let (hot, busiest) = (number(&row["hot_key"]), number(&row["busiest_node"]));
         assert!(busiest >= hot, "{row}");
         assert!(hot == 0.0 || number(&row["with_follower_reads"]) < busiest, "{row}");
