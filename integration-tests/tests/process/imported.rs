@@ -162,10 +162,19 @@ async fn a_batch_is_checked_whole_and_read_in_every_form() -> anyhow::Result<()>
     let counts = "{\"op\":\"incr\",\"key\":\"n\",\"by\":2.0,\"ttl\":\"1h\"}\n".repeat(2500);
     let late =
         [r#"{"op":"fly"}"#, r#"{"op":"put","key":"b"}"#, r#"{"op":"incr","key":"b","ttl":0}"#];
-    for file in late.map(|op| format!("{counts}{op}")).into_iter().chain([atomic]) {
-        ensure!(!run(&cluster, &["batch"], file.as_bytes()).await?.status.success());
+    for op in late {
+        let output = run(&cluster, &["batch"], format!("{counts}{op}").as_bytes()).await?;
+        ensure!(
+            output.status.code() == Some(2) && stderr(&output).contains("line 2501 of"),
+            "{op}: {output:?}"
+        );
         ensure!(take_keys(&cluster).await?.is_empty());
     }
+    let output = run(&cluster, &["batch"], atomic.as_bytes()).await?;
+    let is_rejected =
+        String::from_utf8_lossy(&output.stdout).lines().any(|it| it.starts_with("412"));
+    ensure!(output.status.code() == Some(1) && is_rejected, "{output:?}");
+    ensure!(take_keys(&cluster).await?.is_empty());
     let output = run(&cluster, &["batch", "-o", "json"], counts.as_bytes()).await?;
     let printed: Value = serde_json::from_slice(&output.stdout)?;
     ensure!(printed["results"][2499]["value"] == "5000", "{}", stderr(&output));

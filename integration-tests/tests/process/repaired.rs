@@ -139,7 +139,7 @@ async fn a_node_that_comes_and_goes_moves_nothing_and_without_a_place_for_copies
     check_short_outages_move_nothing().await?;
 
     let mut cluster = Cluster::start(ClusterOptions::default()).await?;
-    repair_after(&cluster, "1s").await?;
+    repair_after(&cluster, "8s").await?;
     let lost = cluster.node(2);
     lost.kill()?;
     let told = wait_for("the alarm that says what is missing", READY_DEADLINE, async || {

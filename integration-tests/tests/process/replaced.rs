@@ -81,7 +81,11 @@ async fn old_disk_changes_nothing(cluster: &Cluster, kept_as: &str) -> anyhow::R
         ensure!(log.contains("empty data directory"), "it is not told how to join anew");
     }
     let replaced = kvctl(cluster, &["replace", "n2", "--yes"]).await?;
-    ensure!(!replaced.status.success(), "nothing new is there to replace n2");
+    let said = String::from_utf8_lossy(&replaced.stderr);
+    ensure!(
+        replaced.status.code() == Some(3) && said.contains("no new n2 has registered"),
+        "{replaced:?}"
+    );
     fs::rename(&node.data_dir, &old)?;
     fs::rename(&new, &node.data_dir).context("cannot put the new disk back")?;
     node.start()?;

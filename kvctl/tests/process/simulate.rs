@@ -146,6 +146,16 @@ fn every_format_holds_the_same_numbers() {
     assert!(stderr(&csv).contains("--sheet to select one of movement, stages"), "{}", stderr(&csv));
     let rows = stdout(&simulate(&[&command, &["-o", "csv", "--sheet", "nodes"][..]].concat()));
     assert_eq!(rows.lines().count(), 1 + 10);
+    let study = json(&command);
+    let nodes = study["sheets"]["nodes"].as_array().unwrap();
+    assert_eq!(nodes.len(), 10);
+    let header = rows.lines().next().unwrap();
+    let column = header.split(',').position(|name| name == "primary_keys_before").unwrap();
+    for (row, node) in rows.lines().skip(1).zip(nodes) {
+        let keys = node["primary_keys_before"].to_string();
+        assert_eq!(row.split(',').nth(column), Some(keys.as_str()), "{row}");
+        assert!(table.split_whitespace().any(|cell| cell == keys), "{keys} is missing: {table}");
+    }
     assert_eq!(simulate(&[&command, &["--sheet", "no"][..]].concat()).status.code(), Some(2));
     assert_eq!(kvctl().args(["status", "-o", "csv"]).output().unwrap().status.code(), Some(2));
 }
