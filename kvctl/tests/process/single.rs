@@ -48,25 +48,29 @@ fn keys_are_written_read_and_deleted_with_their_exit_codes() {
     assert!(piped.wait().unwrap().success());
     assert_eq!(text(&["get", "piped"]).stdout, b"\0\xff\n");
 
-    let bench = text(&[
-        "bench",
-        "--route",
-        "any",
-        "--duration",
-        "300ms",
-        "--connections",
-        "4",
-        "--keys",
-        "50",
-        "--preload",
-        "-o",
-        "json",
-    ]);
-    let report: serde_json::Value = serde_json::from_slice(&bench.stdout).unwrap();
-    assert_eq!(report["preload"]["operations"], 50);
-    assert!(report["result"]["operations"].as_u64().unwrap() > 10, "{report}");
-    assert_eq!(report["result"]["misses"], 0);
-    assert_eq!(report["result"]["errors"], serde_json::json!({}));
+    // How many operations fit into one run depends on the machine.
+    let closed_loop = || {
+        let bench = text(&[
+            "bench",
+            "--route",
+            "any",
+            "--duration",
+            "300ms",
+            "--connections",
+            "4",
+            "--keys",
+            "50",
+            "--preload",
+            "-o",
+            "json",
+        ]);
+        let report: serde_json::Value = serde_json::from_slice(&bench.stdout).unwrap();
+        assert_eq!(report["preload"]["operations"], 50);
+        assert_eq!(report["result"]["misses"], 0);
+        assert_eq!(report["result"]["errors"], serde_json::json!({}));
+        report["result"]["operations"].as_u64().unwrap()
+    };
+    wait_for(closed_loop, |operations| *operations > 10);
 
     let paced = text(&[
         "bench",
