@@ -171,9 +171,10 @@ async fn a_batch_is_checked_whole_and_read_in_every_form() -> anyhow::Result<()>
         ensure!(take_keys(&cluster).await?.is_empty());
     }
     let output = run(&cluster, &["batch"], atomic.as_bytes()).await?;
-    let is_rejected =
-        String::from_utf8_lossy(&output.stdout).lines().any(|it| it.starts_with("412"));
-    ensure!(output.status.code() == Some(1) && is_rejected, "{output:?}");
+    ensure!(
+        output.status.code() == Some(4) && stderr(&output).contains("does not exist"),
+        "{output:?}"
+    );
     ensure!(take_keys(&cluster).await?.is_empty());
     let output = run(&cluster, &["batch", "-o", "json"], counts.as_bytes()).await?;
     let printed: Value = serde_json::from_slice(&output.stdout)?;
