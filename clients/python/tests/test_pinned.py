@@ -1,0 +1,84 @@
+"""The public names and signatures of each pinned release still exist. Additions are allowed.
+
+Run this file to print the list for a new release.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import ringkv
+from ringkv import aio, client
+
+FIXTURES = Path(__file__).parents[3] / "integration-tests" / "fixtures"
+# Methods return these classes, but the package does not export them. Their constructors are private.
+RETURNED = [client.Lock, client.Watch, aio.AsyncLock, aio.AsyncWatch]
+SPECIAL = ["init", "enter", "exit", "iter", "next", "aenter", "aexit", "aiter", "anext"]
+
+
+def describe_function(name: str, function: Any) -> Iterator[str]:
+    """List one fact per line, so that a new optional parameter or a wider type only adds lines."""
+    signature = inspect.signature(function)
+    kind = "async def" if inspect.iscoroutinefunction(function) else "def"
+    yield f"{name}: {kind} -> {signature.return_annotation}"
+    parameters = [it for it in signature.parameters.values() if it.name != "self"]
+    yield f"{name}: requires {[it.name for it in parameters if it.default is it.empty]}"
+    for position, it in enumerate(parameters):
+        yield f"{name}({it.name}): {it.kind.description}"
+        if it.kind is not it.KEYWORD_ONLY:
+            yield f"{name}({it.name}): position {position}"
+        if it.default is not it.empty:
+            yield f"{name}({it.name}): default {it.default!r}"
+        if it.annotation is not it.empty:
+            yield from (f"{name}({it.name}): type {part}" for part in it.annotation.split(" | "))
+
+
+def describe_class(name: str, cls: type) -> Iterator[str]:
+    """List the bases, attributes and methods of a class, including the inherited ones."""
+    for base in cls.__mro__:
+        yield f"{name}: is {base.__name__}"
+        if base.__module__.startswith("ringkv"):
+            assigned = re.findall(r"self\.([a-z]\w*)(?::.*)? = ", inspect.getsource(base))
+            yield from (f"{name}.{it}" for it in assigned)
+    if dataclasses.is_dataclass(cls):
+        yield from (f"{name}.{it.name}: field {it.type}" for it in dataclasses.fields(cls))
+    for attribute, member in inspect.getmembers(cls):
+        if attribute.startswith("_") and attribute not in [f"__{it}__" for it in SPECIAL]:
+            continue
+        if attribute == "__init__" and cls in RETURNED:
+            continue
+        if isinstance(member, property) and member.fget:
+            yield f"{name}.{attribute}: field {inspect.signature(member.fget).return_annotation}"
+        elif inspect.isfunction(member) or inspect.ismethod(member):
+            yield from describe_function(f"{name}.{attribute}", member)
+
+
+def describe_package() -> set[str]:
+    """List the package's public interface."""
+    classes = {f"ringkv.{name}": getattr(ringkv, name) for name in ringkv.__all__}
+    classes |= {f"{it.__module__}.{it.__name__}": it for it in RETURNED}
+    lines: set[str] = set()
+    for name, it in classes.items():
+        lines.add(name)
+        if inspect.isclass(it):
+            lines.update(describe_class(name, it))
+        elif inspect.isfunction(it):
+            lines.update(describe_function(name, it))
+    return lines
+
+
+def test_the_names_and_signatures_of_pinned_releases_still_exist() -> None:
+    lists = sorted(FIXTURES.glob("*/python.txt"))
+    assert lists
+    for file in lists:
+        missing = set(file.read_text().splitlines()) - describe_package()
+        assert not missing, f"changed since {file.parent.name}: {sorted(missing)}"
+
+
+if __name__ == "__main__":
+    print(*sorted(describe_package()), sep="\n")
