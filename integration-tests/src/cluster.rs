@@ -476,5 +476,18 @@ pub const NO_PREVIOUS_PROGRAM: &str =
 
 /// The node of the previous release, if `make processes` could build it.
 pub fn previous_program() -> Option<PathBuf> {
-    std::env::var_os("KVNODE_PREVIOUS").filter(|path| !path.is_empty()).map(PathBuf::from)
+    program_in("KVNODE_PREVIOUS")
+}
+
+/// Why a test is [skipped](crate::skip) when there is no [`b1dad7d_program`].
+pub const NO_B1DAD7D_PROGRAM: &str =
+    "KVNODE_B1DAD7D is not set: set it to the kvnode binary of commit b1dad7d";
+
+/// The node of release 0.1.0, which has feature level 6.
+pub fn b1dad7d_program() -> Option<PathBuf> {
+    program_in("KVNODE_B1DAD7D")
+}
+
+fn program_in(variable: &str) -> Option<PathBuf> {
+    std::env::var_os(variable).filter(|path| !path.is_empty()).map(PathBuf::from)
 }

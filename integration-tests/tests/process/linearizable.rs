@@ -38,6 +38,30 @@ async fn hot_keys_stay_linearizable_while_nodes_go_from_version_to_version() -> 
     Ok(())
 }
 
+mod from_b1dad7d {
+    use std::process::Command;
+
+    use anyhow::ensure;
+    use integration_tests::cluster::{NO_B1DAD7D_PROGRAM, b1dad7d_program};
+    use integration_tests::skip::skip;
+
+    /// The nemesis reads the old binary from `KVNODE_PREVIOUS`, so the test runs in a child process with another value.
+    #[test]
+    fn hot_keys_stay_linearizable_while_nodes_go_from_version_to_version() -> anyhow::Result<()> {
+        let Some(old) = b1dad7d_program() else { return skip(NO_B1DAD7D_PROGRAM) };
+        let test =
+            "linearizable::hot_keys_stay_linearizable_while_nodes_go_from_version_to_version";
+        let output = Command::new(std::env::current_exe()?)
+            .args(["--exact", test, "--nocapture"])
+            .env("KVNODE_PREVIOUS", old)
+            .output()?;
+        let report = String::from_utf8([output.stdout, output.stderr].concat())?;
+        ensure!(output.status.success() && report.contains(" 1 passed;"), "{report}");
+        println!("{report}");
+        Ok(())
+    }
+}
+
 /// The checker is worth something only if it objects to a store that is wrong.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_the_lease_check_stale_reads_are_noticed() -> anyhow::Result<()> {

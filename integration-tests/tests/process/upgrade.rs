@@ -1,9 +1,9 @@
-//! Rolling upgrades from the previous release, and rollbacks to it, with the binaries of both versions.
+//! Rolling upgrades from earlier releases, and rollbacks to them, with the binaries of both versions.
 //!
-//! The current version may or may not add a feature level. The tests read the level of the previous release from its
+//! The current version may or may not add a feature level. The tests read the level of the earlier release from its
 //! binary and check the behaviour that applies.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,6 +37,37 @@ const LARGE_VALUE_BYTES: usize = 64 << 10;
 async fn nodes_are_upgraded_one_by_one_under_load_and_may_go_back_until_it_is_finished()
 -> anyhow::Result<()> {
     let Some(old) = previous_program() else { return skip(NO_PREVIOUS_PROGRAM) };
+    Box::pin(check_rolling_upgrade(old)).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_of_both_versions_begins_at_the_level_of_the_older() -> anyhow::Result<()> {
+    let Some(old) = previous_program() else { return skip(NO_PREVIOUS_PROGRAM) };
+    Box::pin(check_mixed_bootstrap(old)).await
+}
+
+mod from_b1dad7d {
+    use integration_tests::cluster::{NO_B1DAD7D_PROGRAM, b1dad7d_program};
+    use integration_tests::skip::skip;
+
+    use super::{check_mixed_bootstrap, check_rolling_upgrade};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn nodes_are_upgraded_one_by_one_under_load_and_may_go_back_until_it_is_finished()
+    -> anyhow::Result<()> {
+        let Some(old) = b1dad7d_program() else { return skip(NO_B1DAD7D_PROGRAM) };
+        Box::pin(check_rolling_upgrade(old)).await
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_cluster_of_both_versions_begins_at_the_level_of_the_older() -> anyhow::Result<()> {
+        let Some(old) = b1dad7d_program() else { return skip(NO_B1DAD7D_PROGRAM) };
+        Box::pin(check_mixed_bootstrap(old)).await
+    }
+}
+
+/// Upgrades a cluster under load, with a rollback before and after `kvctl upgrade finish`.
+async fn check_rolling_upgrade(old: PathBuf) -> anyhow::Result<()> {
     let new = find_program("kvnode", "KVNODE")?;
     let options = ClusterOptions { program: Some(old.clone()), ..ClusterOptions::default() };
     let mut cluster = Cluster::start(options).await?;
@@ -91,9 +122,8 @@ async fn nodes_are_upgraded_one_by_one_under_load_and_may_go_back_until_it_is_fi
     cluster.finish()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_of_both_versions_begins_at_the_level_of_the_older() -> anyhow::Result<()> {
-    let Some(old) = previous_program() else { return skip(NO_PREVIOUS_PROGRAM) };
+/// Bootstraps a cluster with two current nodes and one old node.
+async fn check_mixed_bootstrap(old: PathBuf) -> anyhow::Result<()> {
     let cluster = Cluster::start_unfounded(ClusterOptions::default()).await?;
     cluster.node(2).terminate(STOP_DEADLINE).await?;
     cluster.node(2).set_program(&old);

@@ -1,11 +1,10 @@
 //! Databases and hashes are ordinary keys and values.
 
+use std::path::PathBuf;
+
 use anyhow::ensure;
-use integration_tests::cluster::{
-    Cluster, ClusterOptions, NO_PREVIOUS_PROGRAM, READY_DEADLINE, find_program, previous_program,
-};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_program};
 use integration_tests::plans::{kvctl, kvctl_ok};
-use integration_tests::skip::skip;
 use integration_tests::wait::wait_for;
 
 use super::{Gateway, options};
@@ -78,10 +77,20 @@ async fn hashes_survive_backup_export_and_mirror() -> anyhow::Result<()> {
     to.finish()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upgraded_cluster_enables_databases_only_if_no_key_is_in_the_way() -> anyhow::Result<()>
-{
-    let Some(old) = previous_program() else { return skip(NO_PREVIOUS_PROGRAM) };
+mod from_b1dad7d {
+    use integration_tests::cluster::{NO_B1DAD7D_PROGRAM, b1dad7d_program};
+    use integration_tests::skip::skip;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn an_upgraded_cluster_enables_databases_only_if_no_key_is_in_the_way()
+    -> anyhow::Result<()> {
+        let Some(old) = b1dad7d_program() else { return skip(NO_B1DAD7D_PROGRAM) };
+        Box::pin(super::check_databases_after_upgrade(old)).await
+    }
+}
+
+/// Upgrades a cluster from a binary that has no Redis databases, which came with feature level 11.
+async fn check_databases_after_upgrade(old: PathBuf) -> anyhow::Result<()> {
     let mut cluster = Cluster::start(ClusterOptions { program: Some(old), ..options() }).await?;
     let gateway = Gateway::add(&mut cluster, &[]).await?;
     for (index, node) in cluster.nodes().iter().enumerate() {
