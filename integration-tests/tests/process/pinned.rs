@@ -1,4 +1,4 @@
-//! Compatibility with the pinned release. These tests need neither its binaries nor the git history: they read what
+//! Compatibility with the pinned releases. These tests need neither their binaries nor the git history: they read what
 //! is committed in `integration-tests/fixtures`. Never edit those files to make a test pass.
 
 mod data;
@@ -10,17 +10,88 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use tempfile::TempDir;
 
-/// A file of the pinned release.
-fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures/b1dad7d").join(name)
+/// Declares the tests that apply to every release.
+macro_rules! release_tests {
+    ($commit:literal) => {
+        use super::{Release, data, surface};
+
+        const RELEASE: Release = Release($commit);
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn a_cluster_in_the_middle_of_a_plan_finishes_it_without_loss() -> anyhow::Result<()>
+        {
+            Box::pin(data::check_upgrade(RELEASE)).await
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn a_backup_is_verified_and_restored() -> anyhow::Result<()> {
+            Box::pin(data::check_restore(RELEASE)).await
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn the_data_directories_are_backed_up_offline() -> anyhow::Result<()> {
+            Box::pin(data::check_offline_backup(RELEASE)).await
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn an_export_is_imported() -> anyhow::Result<()> {
+            Box::pin(data::check_import(RELEASE)).await
+        }
+
+        #[test]
+        fn commands_flags_and_settings_still_exist() -> anyhow::Result<()> {
+            surface::check_command_lines(RELEASE)
+        }
+
+        #[test]
+        fn a_configuration_file_is_still_accepted() -> anyhow::Result<()> {
+            surface::check_configuration_file(RELEASE)
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn routes_json_fields_error_codes_and_metrics_still_exist() -> anyhow::Result<()> {
+            Box::pin(surface::check_api(RELEASE)).await
+        }
+
+        #[test]
+        fn names_that_no_binary_lists_are_still_in_the_source() -> anyhow::Result<()> {
+            surface::check_literals(RELEASE)
+        }
+    };
 }
 
-/// Unpacks the archive that `scripts/fixtures` wrote.
-fn unpack() -> anyhow::Result<TempDir> {
-    let directory = tempfile::Builder::new().prefix("ringkv-fixture-").tempdir()?;
-    let mut tar = Command::new("tar");
-    tar.arg("-xJf").arg(fixture("data.tar.xz")).arg("-C").arg(directory.path());
-    let output = tar.output().context("cannot run tar")?;
-    ensure!(output.status.success(), "{tar:?}: {}", String::from_utf8_lossy(&output.stderr));
-    Ok(directory)
+/// Release 0.1.0, with feature level 6.
+mod b1dad7d {
+    release_tests!("b1dad7d");
+}
+
+/// Release 0.2.0, with feature level 13.
+mod v97a9986 {
+    release_tests!("97a9986");
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn redis_commands_still_exist() -> anyhow::Result<()> {
+        Box::pin(surface::check_redis_commands(RELEASE)).await
+    }
+}
+
+/// A pinned release, identified by its commit.
+#[derive(Clone, Copy)]
+struct Release(&'static str);
+
+impl Release {
+    /// The path of one of the release's fixtures.
+    fn fixture(self, name: &str) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(self.0).join(name)
+    }
+
+    /// Unpacks the archive that `scripts/fixtures` wrote.
+    fn unpack(self) -> anyhow::Result<TempDir> {
+        let directory = tempfile::Builder::new().prefix("ringkv-fixture-").tempdir()?;
+        let mut tar = Command::new("tar");
+        tar.arg("-xJf").arg(self.fixture("data.tar.xz")).arg("-C").arg(directory.path());
+        let output = tar.output().context("cannot run tar")?;
+        ensure!(output.status.success(), "{tar:?}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(directory)
+    }
 }

@@ -1,4 +1,4 @@
-//! The data directories, the backup and the export of the pinned release can still be used.
+//! The data directories, the backup and the export of a pinned release can still be used.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use futures_util::{StreamExt, TryStreamExt};
+use integration_tests::cluster::ports::{self, Reservation};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::plans::{
     PLAN_DEADLINE, finish, kvctl_ok, newest_plan, wait_check, wait_plan,
 };
+use integration_tests::redis::Redis;
 use integration_tests::wire::{Exchange, Reply, Request, Wire};
 use kvapi::batch::decode_base64;
 use kvapi::paths::encode_key64;
@@ -19,7 +21,7 @@ use serde::Deserialize;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use super::unpack;
+use super::Release;
 use crate::clock::{Clock, now_ms};
 use crate::offline_backup::{backup, restored};
 
@@ -28,12 +30,13 @@ const LATER_MS: u64 = 12 * 60_000;
 /// A key that expires this close to the time of a check may be present or absent.
 const EXPIRY_MARGIN_MS: u64 = 90_000;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_the_release_left_in_the_middle_of_a_plan_finishes_it_and_loses_nothing()
--> anyhow::Result<()> {
-    let (fixture, clock) = (Fixture::unpack()?, Clock::build()?);
+/// Starts the current binary on the release's data directories, and finishes their plan and the upgrade.
+pub(super) async fn check_upgrade(release: Release) -> anyhow::Result<()> {
+    let (fixture, clock) = (Fixture::unpack(release)?, Clock::build()?);
     let expected = &fixture.expected;
     let mut cluster = fixture.install().await?;
+    let redis = ports::reserve()?;
+    cluster.set_own_arguments(0, &["--redis-addr", &redis.address()]);
     start_at(&mut cluster, &clock, expected.killed_at_ms).await?;
 
     let plan = newest_plan(&cluster).await?;
@@ -48,6 +51,7 @@ async fn a_cluster_that_the_release_left_in_the_middle_of_a_plan_finishes_it_and
     wait_check(&cluster, PLAN_DEADLINE).await?;
     check_replays(&cluster, expected).await?;
     check_keys(&cluster, expected, expected.killed_at_ms, Versions::Same).await?;
+    check_redis(&redis, expected).await?;
     check_events(&cluster, expected, &[]).await?;
 
     // At the newest feature level, the expiry index that the release wrote removes the short-lived keys.
@@ -60,36 +64,38 @@ async fn a_cluster_that_the_release_left_in_the_middle_of_a_plan_finishes_it_and
     ensure!(!expired.is_empty(), "the fixture has no short-lived key");
     check_events(&cluster, expected, &expired).await?;
     check_keys(&cluster, expected, later_ms, Versions::Same).await?;
+    check_redis(&redis, expected).await?;
     kvctl_ok(&cluster, &["scrub"]).await?;
     cluster.finish()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_of_the_release_is_verified_and_restored() -> anyhow::Result<()> {
-    let fixture = Fixture::unpack()?;
-    let cluster = Cluster::start(single_node()).await?;
+/// Verifies the release's backup and restores it into a new cluster.
+pub(super) async fn check_restore(release: Release) -> anyhow::Result<()> {
+    let (fixture, redis) = (Fixture::unpack(release)?, ports::reserve()?);
+    let cluster = Cluster::start(single_node(&redis)).await?;
     kvctl_ok(&cluster, &["backup", "verify", &fixture.path("backup")]).await?;
     kvctl_ok(&cluster, &["restore", &fixture.path("backup")]).await?;
     check_keys(&cluster, &fixture.expected, now_ms()?, Versions::Higher).await?;
+    check_redis(&redis, &fixture.expected).await?;
     cluster.finish()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_directories_of_the_release_are_backed_up_offline_in_the_middle_of_a_plan()
--> anyhow::Result<()> {
-    let fixture = Fixture::unpack()?;
+/// Runs `kvnode backup` on the release's data directories and restores the result.
+pub(super) async fn check_offline_backup(release: Release) -> anyhow::Result<()> {
+    let fixture = Fixture::unpack(release)?;
     let directories = ["n4", "n3", "n2", "n1"].map(|name| fixture.path(name).into());
     let cluster = restored(&backup(&directories, &[])?).await?;
     check_keys(&cluster, &fixture.expected, now_ms()?, Versions::Higher).await?;
     cluster.finish()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_export_of_the_release_is_imported() -> anyhow::Result<()> {
-    let fixture = Fixture::unpack()?;
-    let cluster = Cluster::start(single_node()).await?;
+/// Imports the release's export into a new cluster.
+pub(super) async fn check_import(release: Release) -> anyhow::Result<()> {
+    let (fixture, redis) = (Fixture::unpack(release)?, ports::reserve()?);
+    let cluster = Cluster::start(single_node(&redis)).await?;
     kvctl_ok(&cluster, &["import", &fixture.path("export.jsonl")]).await?;
     check_keys(&cluster, &fixture.expected, now_ms()?, Versions::Any).await?;
+    check_redis(&redis, &fixture.expected).await?;
     cluster.finish()
 }
 
@@ -108,6 +114,9 @@ struct Expected {
     /// A resume token from before all `events`.
     watch_token: String,
     events: Vec<Event>,
+    /// Redis commands with their replies, as [`Redis::expect`] takes them. Release 0.1.0 has none.
+    #[serde(default)]
+    redis: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -142,8 +151,8 @@ enum Versions {
 }
 
 impl Fixture {
-    fn unpack() -> anyhow::Result<Self> {
-        let directory = unpack()?;
+    fn unpack(release: Release) -> anyhow::Result<Self> {
+        let directory = release.unpack()?;
         let expected = serde_json::from_slice(&fs::read(directory.path().join("expected.json"))?)?;
         Ok(Self { directory, expected })
     }
@@ -192,8 +201,9 @@ impl Key {
     }
 }
 
-fn single_node() -> ClusterOptions {
-    ClusterOptions { nodes: 1, partitions: 4, ..ClusterOptions::default() }
+fn single_node(redis: &Reservation) -> ClusterOptions {
+    let arguments = vec!["--redis-addr".to_owned(), redis.address()];
+    ClusterOptions { nodes: 1, partitions: 4, arguments, is_secure: false, ..Default::default() }
 }
 
 /// Starts all nodes with their clocks set to a time. Idempotency keys last a day at most, and the events of a watch 15
@@ -246,6 +256,11 @@ async fn check_keys(
     let others: Vec<_> = listed.keys().map(|key| key.escape_ascii().to_string()).collect();
     ensure!(others.is_empty(), "unexpected keys: {others:?}");
     Ok(())
+}
+
+/// Reads the hashes and the keys of other databases through the Redis port.
+async fn check_redis(port: &Reservation, expected: &Expected) -> anyhow::Result<()> {
+    Redis::connect(&port.address()).await?.expect(&expected.redis.join("\n")).await
 }
 
 /// Retries the writes that had idempotency keys. None may be applied again.

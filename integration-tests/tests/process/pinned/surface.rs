@@ -1,11 +1,11 @@
-//! Every name that users of the pinned release can depend on still exists. Additions are allowed.
+//! Every name that users of a pinned release can depend on still exists. Additions are allowed.
 //!
 //! A list has one entry on each line, which starts with its kind. `surface.txt` is what the release's binaries describe
 //! themselves, and `surface-hidden.txt` is the rest, taken from the release's source. An entry that the current binaries
 //! do not describe is tried, so a hidden alias counts.
 //!
-//! To pin another release, run these tests with its binaries in `KVNODE` and `KVCTL`, and with `RINGKV_SURFACE_TO=FILE`.
-//! They append what they find to the file. Then sort it with `LC_ALL=C sort -u`.
+//! To pin another release, run the newest release's tests with the new binaries in `KVNODE` and `KVCTL`, and with
+//! `RINGKV_SURFACE_TO=FILE`. They append what they find to the file. Then sort it with `LC_ALL=C sort -u`.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -16,17 +16,19 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_program, ports};
 use integration_tests::plans::{kvctl_ok, wait_check};
+use integration_tests::redis::Redis;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
 use serde_json::Value;
 
-use super::{fixture, unpack};
+use super::Release;
 
 type Entries = BTreeSet<String>;
 
 const COMMAND_LINE_KINDS: &[&str] = &["command", "flag", "variable", "setting"];
 const API_KINDS: &[&str] = &["route", "parameter", "field", "error", "output"];
 const METRIC_KINDS: &[&str] = &["metric", "label"];
+const REDIS_KINDS: &[&str] = &["redis"];
 /// Names that no binary lists, such as a metric that appears only during a transfer. They are looked up in the source.
 const LITERAL_KINDS: &[&str] = &["literal"];
 
@@ -46,8 +48,8 @@ const JSON_COMMANDS: &[&str] = &[
     "del --prefix pinned/ --yes",
 ];
 
-#[test]
-fn the_commands_flags_and_settings_of_the_release_still_exist() -> anyhow::Result<()> {
+/// Checks commands, flags, environment variables and settings.
+pub(super) fn check_command_lines(release: Release) -> anyhow::Result<()> {
     let mut found = Entries::new();
     describe_command("kvctl", &mut found)?;
     describe_command("kvnode", &mut found)?;
@@ -57,7 +59,7 @@ fn the_commands_flags_and_settings_of_the_release_still_exist() -> anyhow::Resul
         found.extend(unset.or(set).map(|name| format!("setting {name}")));
     }
     let mut gone = Vec::new();
-    for entry in missing(COMMAND_LINE_KINDS, &found)? {
+    for entry in missing(release, COMMAND_LINE_KINDS, &found)? {
         if !is_accepted(&entry)? {
             gone.push(entry);
         }
@@ -71,17 +73,16 @@ fn the_commands_flags_and_settings_of_the_release_still_exist() -> anyhow::Resul
     Ok(())
 }
 
-#[test]
-fn a_configuration_file_of_the_release_is_still_accepted() -> anyhow::Result<()> {
-    let directory = unpack()?;
+/// Loads the configuration file that the release printed.
+pub(super) fn check_configuration_file(release: Release) -> anyhow::Result<()> {
+    let directory = release.unpack()?;
     let (is_success, output) = load_configuration(&directory.path().join("kvnode.toml"))?;
     ensure!(is_success, "{output}");
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_routes_json_fields_error_codes_and_metrics_of_the_release_still_exist()
--> anyhow::Result<()> {
+/// Checks routes, JSON fields, error codes and metrics.
+pub(super) async fn check_api(release: Release) -> anyhow::Result<()> {
     let options = ClusterOptions { partitions: 4, is_secure: true, ..ClusterOptions::default() };
     let mut cluster = Cluster::start(options).await?;
     let redis = ports::reserve()?;
@@ -101,7 +102,7 @@ async fn the_routes_json_fields_error_codes_and_metrics_of_the_release_still_exi
         }
     }
     let mut gone = Vec::new();
-    for entry in missing(API_KINDS, &found)? {
+    for entry in missing(release, API_KINDS, &found)? {
         if !is_served(&cluster, &entry).await {
             gone.push(entry);
         }
@@ -111,21 +112,42 @@ async fn the_routes_json_fields_error_codes_and_metrics_of_the_release_still_exi
 
     // Some metrics appear with the first periodic update.
     wait_for("all pinned metrics", READY_DEADLINE, async || {
-        let gone = missing_metrics(&cluster).await.map_err(|error| format!("{error:#}"))?;
+        let gone =
+            missing_metrics(release, &cluster).await.map_err(|error| format!("{error:#}"))?;
         if gone.is_empty() { Ok(()) } else { Err(format!("no longer exists: {gone:#?}")) }
     })
     .await?;
     cluster.finish()
 }
 
-#[test]
-fn the_names_that_no_binary_lists_are_still_in_the_source() -> anyhow::Result<()> {
+/// Checks the commands of the Redis port.
+pub(super) async fn check_redis_commands(release: Release) -> anyhow::Result<()> {
+    let port = ports::reserve()?;
+    let arguments = vec!["--redis-addr".to_owned(), port.address()];
+    let options = ClusterOptions {
+        nodes: 1,
+        partitions: 4,
+        arguments,
+        is_secure: false,
+        ..Default::default()
+    };
+    let cluster = Cluster::start(options).await?;
+    let list = Redis::connect(&port.address()).await?.call(&["COMMAND", "LIST"]).await?;
+    let names = list.trim_matches(['[', ']']).split(", ");
+    let found: Entries = names.map(|name| format!("redis {name}")).collect();
+    let gone = missing(release, REDIS_KINDS, &found)?;
+    ensure!(gone.is_empty(), "no longer exists: {gone:#?}");
+    cluster.finish()
+}
+
+/// Searches the source for the names that no binary lists.
+pub(super) fn check_literals(release: Release) -> anyhow::Result<()> {
     let mut source = String::new();
     for name in ["archive", "kvapi", "kvctl", "kvnode", "loadgen", "storage", "studies"] {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
         read_source(&root.join(name).join("src"), &mut source)?;
     }
-    let mut gone = pinned(LITERAL_KINDS)?;
+    let mut gone = pinned(release, LITERAL_KINDS)?;
     gone.retain(|entry| !source.contains(&format!("\"{}\"", split(entry).1)));
     ensure!(gone.is_empty(), "no longer exists: {gone:#?}");
     Ok(())
@@ -137,11 +159,12 @@ fn split(entry: &str) -> (&str, &str) {
 }
 
 /// The pinned entries of some kinds.
-fn pinned(kinds: &[&str]) -> anyhow::Result<Vec<String>> {
-    let all_kinds = [COMMAND_LINE_KINDS, API_KINDS, METRIC_KINDS, LITERAL_KINDS].concat();
+fn pinned(release: Release, kinds: &[&str]) -> anyhow::Result<Vec<String>> {
+    let all_kinds =
+        [COMMAND_LINE_KINDS, API_KINDS, METRIC_KINDS, REDIS_KINDS, LITERAL_KINDS].concat();
     let mut entries = Vec::new();
     for name in ["surface.txt", "surface-hidden.txt"] {
-        let text = fs::read_to_string(fixture(name))?;
+        let text = fs::read_to_string(release.fixture(name))?;
         for line in text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
             let (kind, _) = split(line);
             ensure!(all_kinds.contains(&kind), "{name}: no test checks `{line}`");
@@ -152,12 +175,12 @@ fn pinned(kinds: &[&str]) -> anyhow::Result<Vec<String>> {
 }
 
 /// The pinned entries of some kinds that were not found.
-fn missing(kinds: &[&str], found: &Entries) -> anyhow::Result<Vec<String>> {
+fn missing(release: Release, kinds: &[&str], found: &Entries) -> anyhow::Result<Vec<String>> {
     if let Some(path) = std::env::var_os("RINGKV_SURFACE_TO") {
         let lines: String = found.iter().flat_map(|entry| [entry, "\n"]).collect();
         File::options().create(true).append(true).open(path)?.write_all(lines.as_bytes())?;
     }
-    let mut entries = pinned(kinds)?;
+    let mut entries = pinned(release, kinds)?;
     entries.retain(|entry| !found.contains(entry));
     Ok(entries)
 }
@@ -327,7 +350,7 @@ fn describe_json(path: &str, value: &Value, found: &mut Entries) {
 }
 
 /// The pinned metrics and labels that no node exports.
-async fn missing_metrics(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
+async fn missing_metrics(release: Release, cluster: &Cluster) -> anyhow::Result<Vec<String>> {
     let mut found = Entries::new();
     for node in cluster.running() {
         for line in String::from_utf8(cluster.ask(node, "/metrics").await?)?.lines() {
@@ -339,7 +362,7 @@ async fn missing_metrics(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
             }
         }
     }
-    missing(METRIC_KINDS, &found)
+    missing(release, METRIC_KINDS, &found)
 }
 
 /// Appends the Rust files below a directory, without their tests.
