@@ -232,11 +232,11 @@ impl Loaded {
                 .map_err(|error| unusable(AUTHORITIES, error.to_string()))?;
         }
         if roots.is_empty() {
-            return Err(unusable(AUTHORITIES, "the peer presented no certificate".to_owned()));
+            return Err(unusable(AUTHORITIES, "the file contains no certificate".to_owned()));
         }
         let chain = certificates(&contents.certificate).map_err(|it| unusable(CERTIFICATE, it))?;
         let Some((own, between)) = chain.split_first() else {
-            return Err(unusable(CERTIFICATE, "the peer presented no certificate".to_owned()));
+            return Err(unusable(CERTIFICATE, "the file contains no certificate".to_owned()));
         };
         let certificate =
             Certificate::parse(own).map_err(|error| unusable(CERTIFICATE, error.to_string()))?;

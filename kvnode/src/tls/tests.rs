@@ -72,6 +72,13 @@ fn credentials_that_cannot_be_used_are_refused_and_the_file_is_named() {
     fs::write(files.join(AUTHORITIES), Authority::new().certificate).unwrap();
     assert!(load(files, "n1").contains("check that ca.crt contains its CA"));
 
+    for name in [AUTHORITIES, CERTIFICATE] {
+        let files = authority.files_of("n1");
+        fs::copy(files.join(KEY), files.join(name)).unwrap();
+        let error = load(files, "n1");
+        assert!(error.contains(name) && error.contains("file contains no certificate"), "{error}");
+    }
+
     let files = authority.files_of("n1");
     fs::write(files.join(KEY), authority.issue("ringkv://node/n1").1).unwrap();
     assert!(load(files.clone(), "n1").contains("node.crt"), "the key of another certificate");
