@@ -164,7 +164,7 @@ impl World {
         let reads_only = self.clients[client].habit == Habit::Reader;
         let is_journal = self.keys[key].is_journal;
         let lifetime = match self.rng.index(8) {
-            _ if !self.is_upgraded => Lifetime::Unlimited,
+            _ if self.usable_level() < Level::THIRD => Lifetime::Unlimited,
             0 => Lifetime::Kept,
             1..4 => Lifetime::Millis(self.rng.within(&LIFETIME_MS)),
             _ => Lifetime::Unlimited,
@@ -174,7 +174,7 @@ impl World {
             _ if reads_only => Wish::Read,
             _ if is_journal => Wish::Enter { is_doomed: self.rng.chance(200) },
             9..17 => Wish::Put(condition),
-            17 if self.is_upgraded => Wish::Touch,
+            17 if self.usable_level() >= Level::THIRD => Wish::Touch,
             _ => Wish::Delete(condition),
         };
         let named = match wish {

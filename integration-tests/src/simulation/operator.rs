@@ -64,21 +64,21 @@ impl World {
         if self.rng.chance(50) {
             self.finish_upgrade(leader, &view);
         }
-        if view.level == Level::NEWEST && self.rng.chance(100) {
+        if view.level >= Level::SECOND && self.rng.chance(100) {
             self.toggle_maintenance(leader, &view);
         }
-        if view.level == Level::NEWEST && view.settings.repair_after_ms.is_none() {
+        if view.level >= Level::SECOND && view.settings.repair_after_ms.is_none() {
             let repair_after_ms = Some(self.rng.within(&(1..3000)));
             let change = SettingsChange { repair_after_ms, ..SettingsChange::default() };
             self.order(leader, ClusterCommand::Configure(change));
         }
-        if view.level == Level::NEWEST && self.rng.chance(100) {
+        if view.level >= Level::THIRD && self.rng.chance(100) {
             self.order(leader, ClusterCommand::Scrub { at_ms: 0 });
         }
-        if view.level == Level::NEWEST && self.rng.chance(300) {
+        if view.level >= Level::FOURTH && self.rng.chance(300) {
             self.watch();
         }
-        if view.level == Level::NEWEST && self.rng.chance(200) {
+        if view.level >= Level::FIFTH && self.rng.chance(200) {
             self.stop_writes();
         }
     }
@@ -302,7 +302,7 @@ impl World {
                 Some(new) => Change::ReplaceLost { old: id, new: spec(view, new) },
                 None => Change::Remove(id),
             };
-            if view.level == Level::NEWEST && !self.clearing && self.rng.chance(500) {
+            if view.level >= Level::SECOND && !self.clearing && self.rng.chance(500) {
                 // It is left to the cluster.
                 return;
             }

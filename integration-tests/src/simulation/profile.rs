@@ -6,6 +6,7 @@ use std::time::Duration;
 use kvcore::{Faults, Level, Settings};
 
 use super::rng::Rng;
+use super::upgrade::initial_level;
 
 /// Nanoseconds in a microsecond.
 pub const MICROS: u64 = 1_000;
@@ -13,6 +14,9 @@ pub const MICROS: u64 = 1_000;
 pub const MILLIS: u64 = 1_000_000;
 /// Nanoseconds in a second.
 pub const SECONDS: u64 = 1_000_000_000;
+
+/// The number of profiles that seeds choose from.
+pub(super) const PROFILES: u64 = 12;
 
 /// How often the nemesis chooses each of its deeds, relative to the others.
 #[derive(Clone, Copy, Debug, Default)]
@@ -345,7 +349,7 @@ impl Profile {
     /// The profile of a seed.
     #[must_use]
     pub fn of_seed(seed: u64) -> Self {
-        let all = [
+        let all: [fn() -> Self; PROFILES as usize] = [
             Self::storm,
             Self::power,
             Self::pauses,
@@ -359,8 +363,7 @@ impl Profile {
             Self::plans,
             Self::losses,
         ];
-        let place = usize::try_from(seed % all.len() as u64).expect("a small number");
-        all[place]()
+        all[(seed % PROFILES) as usize]()
     }
 }
 
@@ -411,8 +414,7 @@ impl Setup {
             profile,
             settings: small_limits(),
             faults: Faults::NONE,
-            // In every third run of each profile an upgrade has yet to be finished.
-            level: if seed / 12 % 3 == 2 { Level::FIRST } else { Level::NEWEST },
+            level: initial_level(seed),
             shards: 1..2,
         }
     }

@@ -1,5 +1,5 @@
-//! Clusters in which older programs may still run: until the operator ends the upgrade, nothing is sent that the
-//! first release could not read.
+//! Upgrades from each release. Until the operator finishes the upgrade, nodes of that release may still run, so nothing
+//! is sent that they could not read.
 
 use kvcore::cluster::{ClusterCommand, ClusterState};
 use kvcore::message::PeerMessage;
@@ -8,10 +8,28 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message};
 use serde::Serialize;
 
+use super::profile::PROFILES;
 use super::report::Violation;
 use super::world::World;
 
+/// The newest feature level of each release.
+pub const RELEASED_LEVELS: [Level; 3] = [Level::FIRST, Level::SIXTH, Level::THIRTEENTH];
+
+/// The level at which a seed's cluster starts. Every other run of a profile is an upgrade, from each release in turn.
+pub(super) fn initial_level(seed: u64) -> Level {
+    let run = seed / PROFILES;
+    match run % 2 {
+        0 => Level::NEWEST,
+        _ => RELEASED_LEVELS[(run / 2 % RELEASED_LEVELS.len() as u64) as usize],
+    }
+}
+
 impl World {
+    /// The highest level whose features clients may use.
+    pub(super) fn usable_level(&self) -> Level {
+        if self.is_upgraded { Level::NEWEST } else { self.setup.level }
+    }
+
     /// Ends the upgrade: all nodes run the new program.
     pub(super) fn finish_upgrade(&mut self, leader: usize, view: &ClusterState) {
         if view.level == Level::NEWEST {
@@ -23,13 +41,13 @@ impl World {
         self.order(leader, ClusterCommand::RaiseLevel { to: Level::NEWEST, supported_by });
     }
 
-    /// What is sent before that has to be of the first level.
+    /// Until then, no message may exceed the cluster's initial level.
     pub(super) fn an_older_program_could_read_it(
         &self,
         from: usize,
         message: &PeerMessage,
     ) -> Result<(), Violation> {
-        if self.is_upgraded || level_of(message) <= Level::FIRST.get() {
+        if self.is_upgraded || level_of(message) <= self.setup.level.get() {
             return Ok(());
         }
         let seen = format!("n{from} sends what an older program cannot read: {message:?}");

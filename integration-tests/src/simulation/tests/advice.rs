@@ -17,7 +17,7 @@ use kvnode::status::{self, draft::prepare};
 use kvnode::view::View;
 use placement::{NodeId, NodeName};
 
-use super::seeds::{number, run_all};
+use super::seeds::{run_all, seeds};
 use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::{Outcome, Setup, Violation, World};
 
@@ -253,9 +253,7 @@ fn run_with_advice(setup: Setup) -> Outcome {
 #[test]
 fn advice_is_accepted_and_leads_to_the_end() {
     let has_operator = |seed: &u64| !Setup::of_seed(*seed).profile.order_every.is_empty();
-    let seeds = (number("RINGKV_SIM_FIRST", 0)..).filter(has_operator);
-    let count = usize::try_from(number("RINGKV_SIM_SEEDS", 400) / 8).expect("a few seeds");
-    let (_, failures) = run_all(seeds.take(count), Setup::of_seed, run_with_advice);
+    let (_, failures) = run_all(seeds(120).filter(has_operator), Setup::of_seed, run_with_advice);
     let lines: Vec<&str> = failures.iter().filter_map(|it| it.lines().next()).collect();
     assert!(lines.is_empty(), "{}", lines.join("\n"));
 }

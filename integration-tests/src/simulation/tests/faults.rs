@@ -1,4 +1,4 @@
-//! Every deliberate fault must be noticed: a simulator that misses one proves nothing.
+//! The simulator must notice every deliberate fault, by the invariant that the fault breaks.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -9,150 +9,146 @@ use crate::simulation::{Profile, Setup, run};
 /// Seeds within which a fault must show.
 const SEEDS_MAX: usize = 100;
 
-/// What a faulty core was caught at, if it was.
-fn caught(seed: u64, faults: Faults) -> Option<String> {
-    let setup = Setup { faults, ..Setup::of_seed(seed) };
-    match catch_unwind(AssertUnwindSafe(|| run(setup))) {
-        Ok(outcome) => outcome.violation.map(|violation| violation.to_string()),
-        Err(_) => Some("a core stopped with a panic".into()),
-    }
-}
-
-/// Runs seeds of a profile, or of any, until one of them notices the fault; says what was seen.
-fn is_noticed(name: &str, profile: Option<&str>, faults: Faults) -> String {
+/// Runs the seeds of a profile, or of all profiles, until the fault causes a violation of `invariant` whose description
+/// contains `text`. Panics and other violations do not count, and the seed must pass without the fault.
+fn check(profile: Option<&str>, faults: Faults, invariant: &str, text: &str) {
     let fits = |seed: &u64| profile.is_none_or(|name| Profile::of_seed(*seed).name == name);
-    for (place, seed) in (0..).filter(fits).take(SEEDS_MAX).enumerate() {
-        if let Some(seen) = caught(seed, faults) {
-            let line = seen.lines().next().unwrap_or_default();
-            println!("{name}: noticed after {} seeds, by seed {seed}: {line}", place + 1);
-            return line.to_owned();
+    for seed in (0..).filter(fits).take(SEEDS_MAX) {
+        let setup = Setup { faults, ..Setup::of_seed(seed) };
+        let outcome = catch_unwind(AssertUnwindSafe(|| run(setup)));
+        let Some(violation) = outcome.ok().and_then(|outcome| outcome.violation) else { continue };
+        println!("seed {seed}: {}", violation.to_string().lines().next().unwrap_or_default());
+        if violation.invariant == invariant && violation.seen.contains(text) {
+            let control = run(Setup::of_seed(seed)).violation;
+            assert_eq!(control, None, "seed {seed} also fails without the fault");
+            return;
         }
     }
-    panic!("{name} went unnoticed in {SEEDS_MAX} seeds");
+    panic!("none of {SEEDS_MAX} seeds violated {invariant} with \"{text}\"");
 }
 
 #[test]
 fn speaking_before_persisting_is_noticed() {
-    is_noticed("send_before_persist", None, Faults { send_before_persist: true, ..Faults::NONE });
+    let faults = Faults { send_before_persist: true, ..Faults::NONE };
+    check(None, faults, "I8", "without a quorum");
 }
 
 #[test]
 fn a_lease_counted_from_the_receipt_is_noticed() {
-    is_noticed(
-        "lease_from_receipt",
-        Some("pauses"),
-        Faults { lease_from_receipt: true, ..Faults::NONE },
-    );
+    let faults = Faults { lease_from_receipt: true, ..Faults::NONE };
+    check(Some("pauses"), faults, "I2", "Read(");
 }
 
 #[test]
 fn a_lease_after_an_aborted_transfer_is_noticed() {
     let faults = Faults { lease_after_aborted_transfer: true, ..Faults::NONE };
-    is_noticed("lease_after_aborted_transfer", Some("handovers"), faults);
+    check(Some("handovers"), faults, "I2", "Read(");
 }
 
 #[test]
 fn a_restarted_node_that_votes_at_once_is_noticed() {
     let faults = Faults { no_vote_refusal_after_restart: true, ..Faults::NONE };
-    is_noticed("no_vote_refusal_after_restart", Some("restarts"), faults);
+    check(Some("restarts"), faults, "I2", "Read(");
 }
 
 #[test]
 fn a_write_that_takes_effect_twice_is_noticed() {
     let faults = Faults { writes_forgotten: true, ..Faults::NONE };
-    is_noticed("writes_forgotten", None, faults);
+    check(None, faults, "I5", "digest of group");
 }
 
 #[test]
 fn a_batch_of_which_only_a_part_takes_effect_is_noticed() {
     let faults = Faults { batches_apart: true, ..Faults::NONE };
-    let seen = is_noticed("batches_apart", None, faults);
-    assert!(seen.contains("journal"), "{seen}");
+    check(None, faults, "journal", "yet it took effect");
 }
 
 #[test]
 fn a_value_that_comes_back_after_it_has_expired_is_noticed() {
     let faults = Faults { expiry_unlogged: true, ..Faults::NONE };
-    is_noticed("expiry_unlogged", None, faults);
+    check(None, faults, "I2", "Read(None)");
 }
 
 #[test]
 fn a_value_that_expires_by_one_wrong_clock_is_noticed() {
-    is_noticed("own_clock", None, Faults { own_clock: true, ..Faults::NONE });
+    let faults = Faults { own_clock: true, ..Faults::NONE };
+    check(None, faults, "expiry", "expires at");
 }
 
 #[test]
 fn a_follower_that_does_not_ask_its_leader_is_noticed() {
-    is_noticed("follower_unasked", None, Faults { follower_unasked: true, ..Faults::NONE });
+    let faults = Faults { follower_unasked: true, ..Faults::NONE };
+    check(None, faults, "I2", "Read(");
 }
 
 #[test]
 fn a_watcher_that_is_not_told_everything_is_noticed() {
     let faults = Faults { events_incomplete: true, ..Faults::NONE };
-    let seen = is_noticed("events_incomplete", None, faults);
-    assert!(seen.contains("is not told"), "{seen}");
+    check(None, faults, "I13", "is not told");
 }
 
 #[test]
 fn a_burst_of_ticks_after_a_stall_is_noticed() {
-    is_noticed("tick_bursts", Some("sleepers"), Faults { tick_bursts: true, ..Faults::NONE });
+    let faults = Faults { tick_bursts: true, ..Faults::NONE };
+    check(Some("sleepers"), faults, "I2", "Read(");
 }
 
 #[test]
 fn an_applied_index_written_apart_is_noticed() {
-    is_noticed("applied_index_apart", None, Faults { applied_index_apart: true, ..Faults::NONE });
+    let faults = Faults { applied_index_apart: true, ..Faults::NONE };
+    check(None, faults, "I5", "digest of group");
 }
 
 #[test]
 fn a_leader_that_serves_from_outside_is_noticed() {
     let faults = Faults { leader_outside_serves: true, ..Faults::NONE };
-    is_noticed("leader_outside_serves", Some("moves"), faults);
+    check(Some("moves"), faults, "I8", "from outside");
 }
 
 #[test]
 fn a_lease_that_is_not_checked_is_noticed() {
-    is_noticed("no_lease_check", None, Faults { no_lease_check: true, ..Faults::NONE });
+    let faults = Faults { no_lease_check: true, ..Faults::NONE };
+    check(None, faults, "I2", "Read(");
 }
 
 #[test]
 fn an_epoch_published_on_unverified_copies_is_noticed() {
     let faults = Faults { publish_unverified: true, ..Faults::NONE };
-    is_noticed("publish_unverified", Some("plans"), faults);
+    check(Some("plans"), faults, "I8", "unverified copy");
 }
 
 #[test]
 fn an_old_copy_retired_without_a_look_at_the_owners_is_noticed() {
     let faults = Faults { retire_unchecked: true, ..Faults::NONE };
-    is_noticed("retire_unchecked", Some("plans"), faults);
+    check(Some("plans"), faults, "I9", "are not verified voters");
 }
 
 #[test]
 fn a_learner_that_counts_is_noticed() {
-    is_noticed("learner_counts", Some("plans"), Faults { learner_counts: true, ..Faults::NONE });
+    let faults = Faults { learner_counts: true, ..Faults::NONE };
+    check(Some("plans"), faults, "I7", "votes in group");
 }
 
 #[test]
 fn half_a_copy_that_can_be_read_is_noticed() {
     let faults = Faults { half_copy_readable: true, ..Faults::NONE };
-    is_noticed("half_copy_readable", Some("plans"), faults);
+    check(Some("plans"), faults, "I5", "digest of group");
 }
 
 #[test]
 fn a_removed_replica_that_goes_on_is_noticed() {
     let faults = Faults { removed_replica_votes: true, ..Faults::NONE };
-    is_noticed("removed_replica_votes", Some("plans"), faults);
+    check(Some("plans"), faults, "I8", "after its removal");
 }
 
 #[test]
 fn a_heartbeat_that_older_programs_cannot_read_is_noticed() {
     let faults = Faults { level_ignored: true, ..Faults::NONE };
-    let seen = is_noticed("level_ignored", None, faults);
-    assert!(seen.contains("an older program cannot read"), "{seen}");
+    check(None, faults, "levels", "an older program cannot read");
 }
 
 #[test]
 fn replicas_that_differ_raise_an_alarm_that_names_the_place() {
     let faults = Faults { corrupt_digest: true, ..Faults::NONE };
-    let seen = is_noticed("corrupt_digest", Some("moves"), faults);
-    assert!(seen.contains("alarm") && seen.contains("differs in key hashes"), "{seen}");
+    check(Some("moves"), faults, "alarm", "differs in key hashes");
 }

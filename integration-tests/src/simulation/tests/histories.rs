@@ -4,7 +4,7 @@ use kvcore::cluster::ClusterCommand;
 use kvcore::identity::Fence;
 use kvcore::{Faults, GroupId};
 
-use super::seeds::{number, run_all};
+use super::seeds::{run_all, seeds};
 use crate::simulation::copied_disks::{self, Operator, run, setup};
 use crate::simulation::profile::SECONDS;
 use crate::simulation::{Setup, Violation};
@@ -14,8 +14,9 @@ const AWAY: u64 = 1000 * SECONDS;
 
 #[test]
 fn no_history_destroys_or_mixes_with_another() {
-    let (first, count) = (number("RINGKV_SIM_FIRST", 0), number("RINGKV_SIM_SEEDS", SEEDS));
-    let (counters, failures) = run_all(first..first + count, setup, run);
+    let seeds = seeds(SEEDS);
+    let count = seeds.end - seeds.start;
+    let (counters, failures) = run_all(seeds, setup, run);
     println!("{count} seeds met:\n{counters}");
     for failure in &failures {
         println!("{failure}");

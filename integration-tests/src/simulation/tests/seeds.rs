@@ -1,8 +1,11 @@
-//! A few hundred seeds, or as many as `RINGKV_SIM_SEEDS` asks for, from `RINGKV_SIM_FIRST` on.
-//! `RINGKV_SIM_SHARDS` gives every node so many shards.
+//! Randomized runs, one for each seed. `RINGKV_SIM_SHARDS` sets the number of shards of every node.
 
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use kvcore::Level;
+
+use crate::simulation::upgrade::RELEASED_LEVELS;
 use crate::simulation::{Counters, Outcome, Setup, run};
 
 /// What a run of all seeds must have met, each this often.
@@ -11,8 +14,43 @@ const MET_MIN: u64 = 100;
 /// Seeds that are run unless the environment asks for another number.
 const SEEDS: u64 = 400;
 
-pub fn number(variable: &str, default: u64) -> u64 {
-    std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+fn number(variable: &str, default: u64) -> u64 {
+    let Ok(text) = std::env::var(variable) else { return default };
+    text.parse().unwrap_or_else(|_| panic!("{variable}={text} is not a number"))
+}
+
+/// The seeds that a test runs: the first `total`, or share `RINGKV_SIM_SHARE` of `RINGKV_SIM_SHARES` of them.
+/// `RINGKV_SIM_FIRST` and `RINGKV_SIM_SEEDS` override the start and the count.
+pub fn seeds(total: u64) -> Range<u64> {
+    let shared = share(total, number("RINGKV_SIM_SHARE", 0), number("RINGKV_SIM_SHARES", 1));
+    let first = number("RINGKV_SIM_FIRST", shared.start);
+    first..first + number("RINGKV_SIM_SEEDS", shared.end - shared.start)
+}
+
+fn share(total: u64, index: u64, shares: u64) -> Range<u64> {
+    total * index / shares..total * (index + 1) / shares
+}
+
+#[test]
+fn the_shares_cover_every_seed_once() {
+    for (total, shares) in [(400, 1), (400, 6), (24, 5), (3, 4)] {
+        let all: Vec<u64> = (0..shares).flat_map(|index| share(total, index, shares)).collect();
+        assert_eq!(all, (0..total).collect::<Vec<_>>(), "{shares} shares");
+    }
+}
+
+#[test]
+fn clusters_are_upgraded_from_the_level_of_every_release() {
+    for level in RELEASED_LEVELS {
+        let setups = (0..SEEDS).map(Setup::of_seed).filter(|setup| setup.level == level);
+        let mut setups = setups.filter(|setup| setup.profile.name == "moves");
+        let is_upgraded = setups.any(|setup| {
+            let outcome = run(setup);
+            assert_eq!(outcome.violation, None, "from level {level}");
+            level == Level::NEWEST || outcome.counters.upgrades_finished > 0
+        });
+        assert!(is_upgraded, "no seed finishes an upgrade from level {level}");
+    }
 }
 
 fn run_caught(setup: Setup, run: fn(Setup) -> Outcome) -> Result<Outcome, String> {
@@ -62,9 +100,9 @@ pub fn run_all(
 
 #[test]
 fn every_invariant_holds_in_every_weather() {
-    let first = number("RINGKV_SIM_FIRST", 0);
-    let count = number("RINGKV_SIM_SEEDS", SEEDS);
-    let (counters, failures) = run_all(first..first + count, Setup::of_seed, run);
+    let seeds = seeds(SEEDS);
+    let count = seeds.end - seeds.start;
+    let (counters, failures) = run_all(seeds, Setup::of_seed, run);
     println!("{count} seeds met:\n{counters}");
     for failure in &failures {
         println!("{failure}");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kvcore::identity::Fence;
 use kvcore::{Event, GroupId};
 
-use super::seeds::{number, run_all};
+use super::seeds::{run_all, seeds};
 use super::sleep::{all_sleep, sleepy};
 use super::stage::{Stage, group};
 use crate::simulation::copied_disks::{self, Operator};
@@ -16,10 +16,9 @@ use crate::simulation::{Outcome, Setup, Violation, World, run};
 const ANY: Range<u64> = 1..5;
 const FOUR: Range<u64> = 4..5;
 
-fn holds(seeds: u64, setup: fn(u64) -> Setup, run: fn(Setup) -> Outcome) {
-    let (first, count) = (number("RINGKV_SIM_FIRST", 0), number("RINGKV_SIM_SEEDS", seeds));
-    let (_, failures) = run_all(first..first + count, setup, run);
-    assert!(failures.is_empty(), "{} of {count} seeds failed: {failures:#?}", failures.len());
+fn holds(total: u64, setup: fn(u64) -> Setup, run: fn(Setup) -> Outcome) {
+    let (_, failures) = run_all(seeds(total), setup, run);
+    assert!(failures.is_empty(), "{} seeds failed: {failures:#?}", failures.len());
 }
 
 #[test]

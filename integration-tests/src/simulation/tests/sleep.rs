@@ -3,7 +3,7 @@
 use kvcore::Reply;
 use kvcore::partition::{Action, Command, Condition, Lifetime, Write};
 
-use super::seeds::{number, run_all};
+use super::seeds::{run_all, seeds};
 use super::stage::{FOR_EVER, PARTITION, Stage, group, serving_leader};
 use crate::simulation::profile::{MILLIS, SECONDS};
 use crate::simulation::{Profile, Setup, World, run};
@@ -132,7 +132,6 @@ pub fn sleepy(seed: u64) -> Setup {
 
 #[test]
 fn every_invariant_holds_while_groups_fall_asleep_and_wake() {
-    let (first, count) = (number("RINGKV_SIM_FIRST", 0), number("RINGKV_SIM_SEEDS", 120));
-    let (_, failures) = run_all(first..first + count, sleepy, run);
-    assert!(failures.is_empty(), "{} of {count} seeds failed: {failures:#?}", failures.len());
+    let (_, failures) = run_all(seeds(120), sleepy, run);
+    assert!(failures.is_empty(), "{} seeds failed: {failures:#?}", failures.len());
 }
