@@ -247,6 +247,11 @@ impl Cluster {
         .await
     }
 
+    /// The binary that the cluster was started with.
+    pub fn initial_program(&self) -> &Path {
+        &self.program
+    }
+
     /// The nodes.
     pub fn nodes(&self) -> &[Node] {
         &self.nodes
@@ -463,11 +468,12 @@ pub fn find_program(name: &str, variable: &str) -> anyhow::Result<PathBuf> {
         return Ok(path);
     }
     let own = std::env::current_exe().context("the path of this program is not known")?;
-    // Tests run in `deps`, programs beside it.
+    // The long runs are beside the binaries. scripts/test sets the variable.
     let places = own.ancestors().skip(1).take(2).map(|directory| directory.join(name));
     let found = places.into_iter().find(|path| path.is_file());
-    found
-        .with_context(|| format!("{name} is not built: run `make build`, or name it in {variable}"))
+    found.with_context(|| {
+        format!("{name} is not built: run the test through `make`, or name it in {variable}")
+    })
 }
 
 /// Why a test is [skipped](crate::skip) when there is no [`previous_program`].
@@ -481,7 +487,7 @@ pub fn previous_program() -> Option<PathBuf> {
 
 /// Why a test is [skipped](crate::skip) when there is no [`b1dad7d_program`].
 pub const NO_B1DAD7D_PROGRAM: &str =
-    "KVNODE_B1DAD7D is not set: set it to the kvnode binary of commit b1dad7d";
+    "KVNODE_B1DAD7D is not set: set it to the output of `scripts/previous b1dad7d`";
 
 /// The node of release 0.1.0, which has feature level 6.
 pub fn b1dad7d_program() -> Option<PathBuf> {

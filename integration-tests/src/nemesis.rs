@@ -15,7 +15,7 @@ use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::task::JoinSet;
 
 use crate::caller::{outcome_of, request_of};
-use crate::cluster::{Cluster, Node, describe, find_program, previous_program};
+use crate::cluster::{Cluster, Node, describe, find_program};
 use crate::growth::Growth;
 use crate::history::{Call, Operation, Outcome, RunClock};
 use crate::hot_keys::HotKeys;
@@ -245,11 +245,11 @@ impl<'a> Nemesis<'a> {
             }
             Fault::ChangeVersion => {
                 let node = self.cluster.node(any);
-                let previous = previous_program().context("KVNODE_PREVIOUS names no program")?;
+                let previous = self.cluster.initial_program();
                 node.terminate(LEAVE_DEADLINE).await?;
                 let other = match node.program() == previous {
                     true => find_program("kvnode", "KVNODE")?,
-                    false => previous,
+                    false => previous.to_owned(),
                 };
                 node.set_program(&other);
                 node.start()?;

@@ -1,21 +1,46 @@
-//! Nodes are killed in every stage of a join and a drain: here an eighth of the cells, another one with
-//! each `RINGKV_SEED`, all of them in `make chaos`.
+//! Nodes are killed in every stage of a join and a drain. Each plan must end automatically and lose nothing.
+//!
+//! The matrix is split into parts so that they run concurrently, and so that `make test` can rotate through them.
 
 use anyhow::ensure;
 use integration_tests::matrix::{cells, part_of, run};
 
-const PARTS: usize = 8;
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_in_any_stage_a_plan_ends_by_itself_and_loses_nothing() -> anyhow::Result<()> {
-    let seed = std::env::var("RINGKV_SEED").ok().and_then(|text| text.parse::<u64>().ok());
-    let seed = seed.unwrap_or(0);
-    let part = usize::try_from(seed % PARTS as u64)?;
-    println!("RINGKV_SEED={seed}: part {part} of {PARTS}");
-    let all = cells();
-    let chosen = part_of(&all, part, PARTS);
-    ensure!(chosen.len() >= all.len() / PARTS - 1);
+async fn check(part: usize) -> anyhow::Result<()> {
+    let chosen = part_of(&cells(), part, PARTS.len());
     let lines = run(&chosen, None).await?;
-    ensure!(lines.len() == chosen.len());
+    ensure!(!lines.is_empty() && lines.len() == chosen.len(), "{lines:#?}");
     Ok(())
+}
+
+macro_rules! parts {
+    ($($name:ident = $part:literal),*) => {
+        const PARTS: &[usize] = &[$($part),*];
+
+        $(
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn $name() -> anyhow::Result<()> {
+                check($part).await
+            }
+        )*
+    };
+}
+
+// Eight shares no factor with the five victims, so each part has every victim.
+parts!(
+    part_0 = 0,
+    part_1 = 1,
+    part_2 = 2,
+    part_3 = 3,
+    part_4 = 4,
+    part_5 = 5,
+    part_6 = 6,
+    part_7 = 7
+);
+
+#[test]
+fn the_parts_cover_every_cell_once() {
+    let all = cells();
+    let chosen: Vec<_> = PARTS.iter().flat_map(|part| part_of(&all, *part, PARTS.len())).collect();
+    assert_eq!(chosen.len(), all.len());
+    assert!(all.iter().all(|cell| chosen.contains(cell)));
 }

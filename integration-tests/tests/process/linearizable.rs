@@ -1,5 +1,7 @@
 //! What clients see under faults could have come from one copy of the data.
 
+use std::path::PathBuf;
+
 use anyhow::ensure;
 use integration_tests::cluster::{NO_PREVIOUS_PROGRAM, find_program, previous_program};
 use integration_tests::linearizability::{RunOptions, run, seed_from_environment};
@@ -26,6 +28,10 @@ async fn hot_keys_stay_linearizable_while_three_nodes_join_and_leave() -> anyhow
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_keys_stay_linearizable_while_nodes_go_from_version_to_version() -> anyhow::Result<()> {
     let Some(previous) = previous_program() else { return skip(NO_PREVIOUS_PROGRAM) };
+    check_version_changes(previous).await
+}
+
+async fn check_version_changes(previous: PathBuf) -> anyhow::Result<()> {
     let kinds = vec![Fault::ChangeVersion, Fault::KillLeader, Fault::PauseLeader, Fault::Transfer];
     let options = RunOptions {
         program: Some(previous),
@@ -39,26 +45,14 @@ async fn hot_keys_stay_linearizable_while_nodes_go_from_version_to_version() -> 
 }
 
 mod from_b1dad7d {
-    use std::process::Command;
-
-    use anyhow::ensure;
     use integration_tests::cluster::{NO_B1DAD7D_PROGRAM, b1dad7d_program};
     use integration_tests::skip::skip;
 
-    /// The nemesis reads the old binary from `KVNODE_PREVIOUS`, so the test runs in a child process with another value.
-    #[test]
-    fn hot_keys_stay_linearizable_while_nodes_go_from_version_to_version() -> anyhow::Result<()> {
-        let Some(old) = b1dad7d_program() else { return skip(NO_B1DAD7D_PROGRAM) };
-        let test =
-            "linearizable::hot_keys_stay_linearizable_while_nodes_go_from_version_to_version";
-        let output = Command::new(std::env::current_exe()?)
-            .args(["--exact", test, "--nocapture"])
-            .env("KVNODE_PREVIOUS", old)
-            .output()?;
-        let report = String::from_utf8([output.stdout, output.stderr].concat())?;
-        ensure!(output.status.success() && report.contains(" 1 passed;"), "{report}");
-        println!("{report}");
-        Ok(())
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn hot_keys_stay_linearizable_while_nodes_go_from_version_to_version()
+    -> anyhow::Result<()> {
+        let Some(previous) = b1dad7d_program() else { return skip(NO_B1DAD7D_PROGRAM) };
+        super::check_version_changes(previous).await
     }
 }
 

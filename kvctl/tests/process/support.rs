@@ -7,14 +7,15 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-/// A `kvctl` command without settings from the environment.
+/// A `kvctl` command without settings from the environment. `KVCTL` names another binary than this build's.
 pub fn kvctl() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_kvctl"));
+    let binary = std::env::var_os("KVCTL").unwrap_or_else(|| env!("CARGO_BIN_EXE_kvctl").into());
+    let mut command = Command::new(binary);
     command.env_remove("KVCTL_ENDPOINTS").stdin(Stdio::null());
     command
 }
 
-/// The fake node, which `cargo test` builds beside `kvctl`.
+/// The fake node, which the test build puts beside `kvctl`.
 pub fn fake_node() -> PathBuf {
     let kvctl = Path::new(env!("CARGO_BIN_EXE_kvctl"));
     kvctl.parent().unwrap().join("examples/fake_node")
@@ -33,21 +34,24 @@ pub fn wait_for<T: Debug>(what: impl Fn() -> T, holds: impl Fn(&T) -> bool) -> T
     }
 }
 
-/// A client port such that it and the next 30 ports were free a moment ago.
+/// The first of 50 ports that are reserved until this process ends.
+///
+/// A file lock excludes other test processes. The range lies between the ports that `integration-tests` reserves and the
+/// ephemeral ports.
 pub fn free_port() -> u16 {
-    use std::sync::atomic::{AtomicU16, Ordering};
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let spread = u16::try_from(std::process::id() % 200).unwrap() * 100;
-    loop {
-        let port = 20_000 + (spread + NEXT.fetch_add(50, Ordering::Relaxed)) % 10_000;
-        let is_free = |port| TcpListener::bind(("127.0.0.1", port)).is_ok();
-        if [0, 1, 2, 10, 11, 12, 20, 21, 22, 30, 31, 32]
-            .into_iter()
-            .all(|step| is_free(port + step))
-        {
-            return port;
+    const BLOCK: u16 = 50;
+    let directory = std::env::temp_dir().join("ringkv-test-ports");
+    fs::create_dir_all(&directory).unwrap();
+    let reserve = |first: &u16| {
+        let lock = fs::File::create(directory.join(first.to_string())).unwrap();
+        let is_free = lock.try_lock().is_ok()
+            && (*first..first + BLOCK).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
+        if is_free {
+            std::mem::forget(lock);
         }
-    }
+        is_free
+    };
+    (29_000..32_700).step_by(BLOCK.into()).find(reserve).expect("a block of ports is free")
 }
 
 pub fn is_alive(pid: i32) -> bool {
