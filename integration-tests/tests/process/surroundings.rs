@@ -5,12 +5,13 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::ensure;
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_program};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_program, ports};
 use integration_tests::plans::kvctl_ok;
 use integration_tests::wait::wait_for;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use crate::histories::{KEYS, count, fill};
 
@@ -79,6 +80,35 @@ async fn idle_connections_leave_the_store_its_file_descriptors() -> anyhow::Resu
     let log = cluster.node(0).log();
     ensure!(log.contains("lowered connections_max from 4096 to 512"), "{log}");
     ensure!(!log.contains("Too many open files"), "{log}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bursts_of_connections_do_not_exhaust_the_file_descriptors() -> anyhow::Result<()> {
+    let most = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most })?;
+    let (directory, redis) = (tempfile::tempdir()?, ports::reserve()?);
+    let flags = ["--redis-addr", &redis.address()];
+    let cluster = start_after("ulimit -n 512", directory.path(), &flags).await?;
+    let node = cluster.node(0);
+    let mut open = Vec::new();
+    for address in [node.client_address(), redis.address(), node.peer_address()] {
+        // The whole burst waits in the listen backlog, so the node can accept it faster than it closes connections.
+        node.pause()?;
+        for _ in 0..1000 {
+            open.push(TcpStream::connect(&address).await?);
+        }
+        node.resume()?;
+        // The node closes the last connection only after it has accepted all others.
+        let mut last = TcpStream::connect(&address).await?;
+        let exchange = async {
+            last.shutdown().await?;
+            last.read_to_end(&mut Vec::new()).await
+        };
+        let _closed_or_reset = timeout(READY_DEADLINE, exchange).await?;
+        let log = node.log();
+        ensure!(!log.contains("Too many open files"), "{address}: {log}");
+    }
     cluster.finish()
 }
 

@@ -157,13 +157,17 @@ pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Rece
                 if face.connections.used() + 1 + most / RESERVE >= most {
                     face.places.make_room();
                 }
-                let place = face.connections.take(1).map(|share| (share, face.places.add()));
-                let (face, closing) = (Arc::clone(&face), closing.clone());
+                let Some(share) = face.connections.take(1) else {
+                    // Not in a task: a burst of those would hold any number of descriptors. A new socket takes the
+                    // short reply immediately.
+                    turn_away(Stream::Plain(stream), Entrance::Open).await;
+                    continue;
+                };
+                let (place, face, closing) =
+                    (face.places.add(), Arc::clone(&face), closing.clone());
                 tasks.spawn(async move {
-                    match place {
-                        Some((_share, place)) => connection(stream, face, place, closing).await,
-                        None => turn_away(Stream::Plain(stream), Entrance::Open).await,
-                    }
+                    connection(stream, face, place, closing).await;
+                    drop(share);
                 });
             }
             Err(error) => pause_after(&error, &accepts).await,

@@ -165,7 +165,7 @@ async fn accept(socket: TcpListener, local: LocalNode, service: Arc<dyn PeerServ
                     complaints.log(from, &closed.to_string());
                 }
             }
-            accepted = socket.accept() => match accepted {
+            accepted = socket.accept(), if places.can_accept() => match accepted {
                 Ok((stream, from)) => {
                     accepts.succeeded(&());
                     let connection = Connection {

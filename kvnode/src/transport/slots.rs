@@ -14,6 +14,8 @@ const STRANGERS_MAX: usize = 256;
 const PER_NODE_MAX: usize = 8;
 /// Connections that have greeted, of all nodes together.
 const GREETED_MAX: usize = 2048;
+/// Evicted connections that are still open. An aborted task keeps its socket until the runtime drops the task.
+const CLOSING_MAX: usize = 16;
 
 /// The open connections, oldest first.
 #[derive(Debug)]
@@ -22,6 +24,7 @@ pub struct Slots {
     strangers: VecDeque<AbortHandle>,
     by_node: HashMap<NodeId, VecDeque<AbortHandle>>,
     greeted: usize,
+    closing: usize,
 }
 
 impl Slots {
@@ -29,7 +32,13 @@ impl Slots {
     pub fn new(descriptors: Option<u64>) -> Self {
         let share = descriptors.and_then(|limit| usize::try_from(limit / 16).ok());
         let strangers_max = share.map_or(STRANGERS_MAX, |share| share.min(STRANGERS_MAX));
-        Self { strangers_max, strangers: VecDeque::new(), by_node: HashMap::new(), greeted: 0 }
+        let (strangers, by_node) = (VecDeque::new(), HashMap::new());
+        Self { strangers_max, strangers, by_node, greeted: 0, closing: 0 }
+    }
+
+    /// Whether to accept another connection, or to wait until evicted connections have released their descriptors.
+    pub fn can_accept(&self) -> bool {
+        self.closing < CLOSING_MAX
     }
 
     /// Gives a new connection a place.
@@ -38,6 +47,7 @@ impl Slots {
             && let Some(oldest) = self.strangers.pop_front()
         {
             oldest.abort();
+            self.closing += 1;
         }
         self.strangers.push_back(connection);
     }
@@ -53,10 +63,12 @@ impl Slots {
             && let Some(oldest) = others.pop_front()
         {
             oldest.abort();
+            self.closing += 1;
             self.greeted -= 1;
         }
         if self.greeted >= GREETED_MAX {
             connection.abort();
+            self.closing += 1;
             return false;
         }
         others.push_back(connection);
@@ -66,6 +78,7 @@ impl Slots {
 
     /// A connection has ended.
     pub fn left(&mut self, connection: Id) {
+        let open = self.strangers.len() + self.greeted;
         self.strangers.retain(|stranger| stranger.id() != connection);
         let greeted = &mut self.greeted;
         self.by_node.retain(|_, connections| {
@@ -74,6 +87,10 @@ impl Slots {
             *greeted -= before - connections.len();
             !connections.is_empty()
         });
+        // Only an evicted connection has no slot.
+        if self.strangers.len() + self.greeted == open {
+            self.closing -= 1;
+        }
     }
 }
 
@@ -114,6 +131,22 @@ mod tests {
         }
         assert_eq!(ended(&mut set).await, 1000 - STRANGERS_MAX - 2);
         assert_eq!(places.by_node[&node].len(), 2);
+    }
+
+    #[tokio::test]
+    async fn accepting_waits_until_evicted_connections_have_closed() {
+        let (_set, handles) = connections(STRANGERS_MAX + CLOSING_MAX);
+        let ids: Vec<Id> = handles.iter().map(AbortHandle::id).collect();
+        let mut slots = Slots::new(None);
+        for connection in handles {
+            assert!(slots.can_accept());
+            slots.enter(connection);
+        }
+        assert!(!slots.can_accept());
+        slots.left(ids[CLOSING_MAX]);
+        assert!(!slots.can_accept(), "that connection was not evicted");
+        slots.left(ids[0]);
+        assert!(slots.can_accept());
     }
 
     #[tokio::test]
