@@ -22,7 +22,7 @@ pub use link::{LinkError, Reply, Watchdog};
 pub use plan::{Distribution, Kind, Operation, Plan, PlanOptions};
 pub use ringkv::{RingkvClient, Route, Target, Write, end_of};
 pub use routing::{Routes, Routing};
-pub use run::{Intensity, Schedule, run};
+pub use run::{Intensity, Schedule, run, run_ringkv};
 pub use tally::{End, Latency, Report, Series, UNFINISHED};
 pub use timeline::{Moment, Timeline};
 pub use worker::Client;

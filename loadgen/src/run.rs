@@ -9,6 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::plan::Plan;
+use super::ringkv::RingkvClient;
 use super::tally::{Report, Tally};
 use super::worker::{Client, Load, Pace, Worker};
 use crate::Error;
@@ -43,6 +44,18 @@ pub enum Schedule {
     Open(f64, Duration),
     /// Each key once.
     Preload,
+}
+
+/// [`run`] for ringkv's clients. It is not generic, so the load generator is compiled in this crate, fully optimized,
+/// whatever the caller's settings are.
+#[inline(never)]
+pub fn run_ringkv(
+    plan: &Arc<Plan>,
+    schedule: Schedule,
+    intensity: &Intensity,
+    client: &(dyn Fn(usize) -> RingkvClient + Sync),
+) -> Result<Report, Error> {
+    run(plan, schedule, intensity, client)
 }
 
 /// Performs a load and gives its results. Each worker gets its client by its number, within the runtime in

@@ -103,7 +103,7 @@ pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         false => None,
         true => {
             note(&format!("writing {} keys", args.keys));
-            let report = loadgen::run(&plan, Schedule::Preload, &intensity, client)?;
+            let report = loadgen::run_ringkv(&plan, Schedule::Preload, &intensity, &client)?;
             if is_ended.load(Ordering::Relaxed) {
                 return Err(Failure::interrupted("the preload is incomplete"));
             }
@@ -120,7 +120,7 @@ pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Some(rate) => Schedule::Open(rate, args.duration),
     };
     let progress = Progress::lasting(args.duration, "s measured");
-    let report = loadgen::run(&plan, schedule, &intensity, client);
+    let report = loadgen::run_ringkv(&plan, schedule, &intensity, &client);
     progress.end();
     let report = report?;
     drop(routing);
