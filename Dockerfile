@@ -4,7 +4,7 @@ ARG BUILD_IMAGE=rust:1.95-bookworm
 
 FROM ${BUILD_IMAGE} AS build
 RUN apt-get update && \
-    apt-get install -y --no-install-recommends clang && \
+    apt-get install -y --no-install-recommends clang rsync && \
     rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY . .

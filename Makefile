@@ -2,39 +2,88 @@
 
 SHELL := /bin/bash
 CARGO_TARGET_DIR ?= $(HOME)/.cache/ringkv-target
+override CARGO_TARGET_DIR := $(shell realpath -m "$(CARGO_TARGET_DIR)")
 export CARGO_TARGET_DIR
 
 CARGO := scripts/cargo
 PROFILE := --release
-# Deliberate faults, which only tests have.
-FAULTS := --features kvnode/faults,integration-tests/faults
-# Optimising these crates takes longer than their tests do without.
-unoptimised = $(foreach crate,$(1),--config profile.release.package.$(crate).opt-level=0)
-UNIT := --workspace $(FAULTS) --locked $(call unoptimised,kvnode archive loadgen studies kvctl bench) --lib --bin bench --test model
-# Most process tests run the programs as they are released; only the node with deliberate faults is slower.
-PROCESS := --workspace --features kvnode/faults --locked $(call unoptimised,kvnode integration-tests)
-CHECK := $(PROFILE) --workspace $(FAULTS) --locked --config scripts/check.toml
+# The one build of all tests. It has the deliberate faults, so its binaries go to a directory of their own.
+TEST_DIR := $(CARGO_TARGET_DIR)/test
+TEST_BUILD := $(PROFILE) --workspace --locked --features kvnode/faults,integration-tests/faults \
+  --config .config/test-build.toml --target-dir "$(TEST_DIR)"
+TEST_PROGRAMS := --bin kvnode --bin kvnode-faults --bin kvctl --example fake_node
+LINTS := fmt-check mutants-check shellcheck deny alerts
 DIR ?= ringkv-dev
 
-.PHONY: all run test check setup build programs fmt-check clippy deny unit processes clients alerts docs dist audit
-.PHONY: one-unit one-process long-runs cuts soak model mutants mutants-check schemathesis chaos bench capacity fleet clean
-.PHONY: redis-libraries generated-clients kubernetes
+# These targets run in one snapshot of the checkout, so that they test the code that they have built.
+IN_SNAPSHOT := test test-full check unit one-unit processes one-process clients redis-libraries
+IN_SNAPSHOT += quick-tests smoke-tests all-tests optimized-tests optimized-clients fuzz-check
+
+.PHONY: all run setup programs build test-programs test-tools doc-tests clippy $(LINTS) $(IN_SNAPSHOT)
+.PHONY: generated-clients kubernetes schemathesis docs dist audit
+.PHONY: long-runs cuts soak model mutants chaos bench capacity fleet clean
 # In the order in which they are named: cargo uses all cores by itself.
 .NOTPARALLEL:
 
-all: build
+all: setup programs
 
 ## make run: start a local three-zone cluster and run a short demo; Ctrl-C stops it.
 run: setup programs
 	@scripts/run "$(CARGO_TARGET_DIR)/release" "$(DIR)"
 
-## make test: run everything that CI runs.
-test: setup fmt-check mutants-check clippy deny alerts unit processes clients redis-libraries
+ifneq ($(CURDIR),$(CARGO_TARGET_DIR)/source)
 
-## make check: check formatting and lints, and run the unit tests and a few seeds of the simulator.
-check: setup fmt-check
-	$(CARGO) clippy $(CHECK) --all-targets -- -D warnings
-	RINGKV_SIM_SEEDS=12 $(CARGO) test $(CHECK) --lib -- --quiet --test-threads 8 --skip simulation::tests::faults
+$(IN_SNAPSHOT): setup
+	@scripts/snapshot $(MAKE) --no-print-directory $@ CARGO_TARGET_DIR="$(CARGO_TARGET_DIR)"
+
+else
+
+## make test: run what CI runs: the lints, every feature's tests, and a share of the slow tests and simulator seeds.
+test:
+	@scripts/steps $(LINTS) build+test-tools clippy quick-tests clients+redis-libraries
+
+## make test-full: run all tests and seeds, repeat the process tests on the release binaries, and compile fuzz/.
+test-full:
+	@scripts/steps $(LINTS) build+test-tools clippy fuzz-check doc-tests programs \
+	  all-tests optimized-tests optimized-clients
+
+## make check: check formatting and lints, and run the fast unit tests and a few seeds of the simulator.
+check:
+	@scripts/steps fmt-check clippy smoke-tests
+
+## make one-unit NAME=...: run the unit, model and simulation tests whose names contain NAME; `make unit` runs them all.
+unit one-unit:
+	@scripts/test unit '$(if $(filter one-%,$@),$(NAME))' $(TEST_BUILD) --lib --bin bench --test model --test pinned
+
+## make one-process NAME=...: run the process tests whose names contain NAME; `make processes` runs them all.
+processes one-process: test-programs
+	@scripts/test process '$(if $(filter one-%,$@),$(NAME))' $(TEST_BUILD) --test process
+
+# scripts/test describes these tiers.
+quick-tests all-tests optimized-tests: %-tests: test-programs
+	@scripts/test $* '' $(TEST_BUILD) --tests
+
+optimized-tests: programs
+
+smoke-tests:
+	@scripts/test smoke '' $(TEST_BUILD) --lib
+
+## make clients: test the clients in other languages against local clusters.
+clients: test-programs
+	@scripts/clients "$(TEST_DIR)/release"
+
+## make redis-libraries: test unmodified Redis libraries against Redis and against a local cluster.
+redis-libraries: test-programs
+	@scripts/redis-libraries "$(TEST_DIR)/release"
+
+optimized-clients: programs
+	@scripts/clients "$(CARGO_TARGET_DIR)/release"
+	@scripts/redis-libraries "$(CARGO_TARGET_DIR)/release"
+
+fuzz-check:
+	$(CARGO) check --manifest-path fuzz/Cargo.toml $(PROFILE) --locked --all-targets
+
+endif
 
 setup:
 	@scripts/setup
@@ -44,11 +93,15 @@ setup:
 programs:
 	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --locked
 
-# The programs last: the tests need them as they are released, beside the node with deliberate faults.
 build: setup
-	$(CARGO) build $(PROFILE) $(PROCESS) --test process --bin kvnode-faults --example fake_node
-	$(CARGO) test $(PROFILE) $(UNIT) --no-run
-	$(MAKE) programs
+	$(CARGO) build $(TEST_BUILD) $(TEST_PROGRAMS) --tests
+
+test-programs: setup
+	$(CARGO) build $(TEST_BUILD) $(TEST_PROGRAMS) --test process
+
+# Every test script installs what it needs. Doing so here overlaps the downloads with the build.
+test-tools:
+	@scripts/test tools
 
 fmt-check:
 	cargo fmt --all --check
@@ -56,40 +109,18 @@ fmt-check:
 mutants-check:
 	@scripts/mutants --check
 
-clippy:
-	$(CARGO) clippy $(PROFILE) --workspace --all-targets $(FAULTS) --locked -- -D warnings
+shellcheck:
+	@scripts/shellcheck
+
+clippy: setup
+	$(CARGO) clippy $(TEST_BUILD) --all-targets --features integration-tests/long-runs -- -D warnings
 
 # Licences and sources of the crates that the project depends on.
 deny: setup
 	@scripts/deny
 
-# Unit, property and simulator tests; the last in its own process, since it uses all cores.
-unit: build
-	$(CARGO) test $(PROFILE) $(UNIT)
-	$(CARGO) test $(PROFILE) $(PROCESS) --doc
-
-# Real processes on loopback, few at a time: each test starts a cluster.
-processes: build
-	@scripts/setup chromium=chromium chromedriver=chromium-driver redis-cli=redis-tools
-	@scripts/setup redis-server=redis-server etcd=etcd-server etcdctl=etcd-client
-	KVNODE_PREVIOUS="$$(scripts/previous)" MOTO_SERVER="$$(scripts/moto)" PROXIES="$$(scripts/proxies)" \
-	  $(CARGO) test $(PROFILE) $(PROCESS) --test process -- --test-threads 3 $(FILTER)
-
-## make one-unit NAME=...: run the unit and simulation tests whose names contain NAME.
-one-unit: setup
-	$(CARGO) test $(CHECK) --lib -- $(NAME)
-
-## make one-process NAME=...: run the process tests whose names contain NAME.
-one-process: FILTER = $(NAME)
-one-process: processes
-
-## make clients: test the clients in other languages against local clusters.
-clients: setup programs
-	@scripts/clients "$(CARGO_TARGET_DIR)/release"
-
-## make redis-libraries: test unmodified Redis libraries against Redis and against a local cluster.
-redis-libraries: setup programs
-	@scripts/redis-libraries "$(CARGO_TARGET_DIR)/release"
+doc-tests: setup
+	$(CARGO) test $(TEST_BUILD) --doc
 
 ## make generated-clients: test the Go and TypeScript clients that openapi-generator makes from /openapi.json.
 generated-clients: setup programs
@@ -117,7 +148,7 @@ audit: setup
 
 # The programs of the long runs, all optimised.
 long-runs: setup
-	$(CARGO) build $(PROFILE) --workspace --bins --features kvnode/faults --locked
+	$(CARGO) build $(PROFILE) --workspace --bins --features kvnode/faults,integration-tests/long-runs --locked
 	$(MAKE) programs
 
 ## make cuts: test network partitions and delays between processes and between containers; needs root.
@@ -159,7 +190,7 @@ bench: setup
 ## make capacity: run three nodes with 10 GiB of data and 1 GiB of memory each, through a join and a node crash.
 ## It needs root for memory cgroups, and 50 GiB free in TMPDIR (default: /var/tmp); CAPACITY=--help lists the options.
 capacity: setup
-	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --bin capacity --locked
+	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --bin capacity --features integration-tests/long-runs --locked
 	@TMPDIR="$${TMPDIR:-/var/tmp}" "$(CARGO_TARGET_DIR)/release/capacity" $(CAPACITY)
 
 ## make fleet: run 120 nodes on this machine through a join and the loss of a zone. It needs 20 GiB of memory;

@@ -25,7 +25,7 @@ pub mod history;
 pub mod hot_keys;
 pub mod journals;
 pub mod kills;
-#[cfg(feature = "faults")]
+#[cfg(all(feature = "faults", any(test, feature = "long-runs")))]
 pub mod large;
 pub mod ledger;
 pub mod linearizability;
@@ -41,7 +41,7 @@ pub mod redis;
 pub mod registers;
 pub mod set;
 pub mod shim;
-#[cfg(feature = "faults")]
+#[cfg(all(feature = "faults", any(test, feature = "long-runs")))]
 pub mod simulation;
 pub mod skip;
 pub mod wait;

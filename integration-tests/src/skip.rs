@@ -1,8 +1,9 @@
 //! Tests that need something this machine may lack, such as the previous release or the right to mount.
 //!
 //! The test harness has no "skipped" result, so such a test passes. To keep that from hiding a gap, the skip is
-//! printed even when output is captured, and it is a failure in CI.
+//! written to the file that `RINGKV_SKIPS` names, which `scripts/test` prints at the end, and it is a failure in CI.
 
+use std::fs::File;
 use std::io::Write;
 
 use anyhow::ensure;
@@ -13,8 +14,11 @@ use anyhow::ensure;
 /// If `CI` is `true`.
 pub fn skip(reason: &str) -> anyhow::Result<()> {
     let is_ci = std::env::var_os("CI").is_some_and(|value| value == "true");
-    // The harness captures `eprintln!`, but not writes to the stream itself.
-    report(reason, is_ci, &mut std::io::stderr())
+    match std::env::var_os("RINGKV_SKIPS") {
+        Some(path) => report(reason, is_ci, &mut File::options().append(true).open(path)?),
+        // The harness captures `eprintln!`, but not writes to the stream itself.
+        None => report(reason, is_ci, &mut std::io::stderr()),
+    }
 }
 
 fn report(reason: &str, is_ci: bool, output: &mut impl Write) -> anyhow::Result<()> {

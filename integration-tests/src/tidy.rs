@@ -217,6 +217,23 @@ mod tests {
         assert!(named.is_empty(), "there is no {named:?}");
     }
 
+    /// A renamed test would silently lose its place in the schedule.
+    #[test]
+    fn every_test_that_the_schedule_names_exists() {
+        let (slow, schedule) = (read(".config/slow-tests.txt"), read(".config/nextest.toml"));
+        let slow = slow.lines().filter(|line| !line.starts_with('#'));
+        let scheduled = schedule.split("test(=").skip(1).filter_map(|rest| rest.split(')').next());
+        let mut missing: BTreeSet<&str> =
+            slow.chain(scheduled).filter_map(|path| path.rsplit("::").next()).collect();
+        assert!(!missing.is_empty());
+        visit(&root(), &["rs"], &mut |_, text| {
+            for word in text.split(|it| !is_in_name(it)) {
+                missing.remove(word);
+            }
+        });
+        assert!(missing.is_empty(), "there is no test named {missing:?}");
+    }
+
     #[test]
     fn the_main_file_of_the_node_stays_small() {
         let lines = read("kvnode/src/main.rs").lines().count();

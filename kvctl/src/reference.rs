@@ -10,7 +10,7 @@ use crate::cli::Cli;
 const INTRODUCTION: &str = "\
 # kvctl reference
 
-<!-- Generated from kvctl's help. To update: REWRITE=1 cargo test -p kvctl --lib reference -->
+<!-- Generated from kvctl's help. To update: REWRITE=1 make one-unit NAME=reference -->
 
 `kvctl` prints data on standard output, and progress and errors on standard error. See also the
 [exit codes](errors.md#kvctl-exit-codes).
@@ -113,7 +113,7 @@ fn the_reference_matches_the_help() {
     let found = fs::read_to_string(&path).expect("the page exists");
     assert!(
         found == page,
-        "docs/reference-kvctl.md is outdated: run `REWRITE=1 cargo test -p kvctl --lib reference`"
+        "docs/reference-kvctl.md is outdated: run `REWRITE=1 make one-unit NAME=reference`"
     );
 }
 

@@ -1,14 +1,14 @@
 //! Stories about real processes on loopback, one file each.
 //!
-//! Each starts a cluster of its own, on ports and in a directory of its own, so several run at a time;
-//! they are made to share two cores by two:
+//! Each starts a cluster of its own, on ports and in a directory of its own, so several run at a time.
+//! `.config/nextest.toml` lists those that must run alone.
 //!
 //! ```text
 //! make processes
 //! ```
 //!
 //! `RINGKV_SEED=N` repeats the plan of the runs that draw random numbers; they print it. `KVNODE` and
-//! `KVNODE_FAULTS` name other programs than those beside the tests. `--nocapture` shows what was
+//! `KVNODE_FAULTS` name other binaries than the test build's. `NEXTEST_SUCCESS_OUTPUT=immediate` shows what was
 //! measured. The logs of a story that fails are kept, and with `RINGKV_KEEP_DATA=1` its data as well.
 
 mod advised;
