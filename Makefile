@@ -105,6 +105,7 @@ test-tools:
 
 fmt-check:
 	cargo fmt --all --check
+	cargo fmt --manifest-path fuzz/Cargo.toml --check
 
 mutants-check:
 	@scripts/mutants --check

@@ -14,9 +14,9 @@ use kvcore::partition::EntryPayload;
 use kvcore::{GroupId, Level, Revision, Settings, codec};
 use kvnode::rpc::events::EventCursor;
 use kvnode::rpc::listing::KeyRange;
+use kvnode::rpc::messages::{PeerAnswer, PeerRequest};
 use kvnode::transport::body::{append_answer, append_message, append_request};
 use kvnode::transport::frame::{FrameKind, Sender, append_frame};
-use kvnode::rpc::messages::{PeerAnswer, PeerRequest};
 use placement::{Epoch, PartitionId};
 use raft::eraftpb::EntryType;
 

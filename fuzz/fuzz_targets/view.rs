@@ -7,6 +7,7 @@ use fuzz::{parts, sealed};
 use kvcore::cluster::{
     ClusterCommand, ClusterState, apply, check_successor, node_state, refounded, rollback_order,
 };
+use kvcore::identity::Incarnation;
 use kvcore::{Revision, codec};
 use libfuzzer_sys::fuzz_target;
 
@@ -39,6 +40,6 @@ fn look_at(state: &ClusterState) {
         let _ = rollback_order(state, plan.id, 0);
     }
     if let Some(node) = state.nodes.keys().next() {
-        let _ = refounded(state, *node, &BTreeSet::new(), 0);
+        let _ = refounded(state, (*node, Incarnation::default()), &BTreeSet::new(), 0);
     }
 }

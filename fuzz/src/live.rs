@@ -5,13 +5,13 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvcore::{Faults, Settings};
 use kvcore::decisions::bootstrap::FoundingOptions;
-use kvnode::http::{App, HttpServer, serve};
-use kvnode::node::{Node, NodeConfig};
+use kvcore::{Faults, Settings};
 use kvnode::frontend::limits::ClientLimits;
 use kvnode::frontend::state::Frontend;
+use kvnode::http::{App, HttpServer, serve};
 use kvnode::node::service::NodeService;
+use kvnode::node::{Node, NodeConfig};
 use placement::{NodeName, PartitionBits, ReplicationFactor, TokenPolicy, Weight, Zone};
 use storage::StorageSettings;
 use tokio::net::TcpListener;
@@ -77,8 +77,13 @@ impl Live {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
             let service = Arc::new(NodeService::new(node));
-            let frontend = Frontend::new(service.clone(), ClientLimits::default(), Arc::default(), stopping.clone());
- let app = App::new(Arc::new(frontend), service);
+            let frontend = Frontend::new(
+                service.clone(),
+                ClientLimits::default(),
+                Arc::default(),
+                stopping.clone(),
+            );
+            let app = App::new(Arc::new(frontend), service);
             tokio::spawn(serve(listener, HttpServer::new(Arc::new(app)), stopping));
             (client_address, peer_address)
         });

@@ -5,6 +5,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvcore::cluster::{
@@ -13,12 +14,11 @@ use kvcore::cluster::{
 use kvcore::group::DUE_ROWS_MAX;
 use kvcore::message::PeerMessage;
 use kvcore::partition::{
-    Command, Condition, PartitionDigest, PartitionDigestBuilder, PartitionState, Need,
-    RecordMap,
+    Command, Condition, Need, PartitionDigest, PartitionDigestBuilder, PartitionState, RecordMap,
 };
 use kvcore::snapshot::{BuiltSnapshot, SnapshotManifest};
 use kvcore::storage::{
-    Boot, BootReplica, Progress, ReplicaRecord, Store, StoreError, ReadError, WriteBatch, WriteOp,
+    Boot, BootReplica, Progress, ReadError, ReplicaRecord, Store, StoreError, WriteBatch, WriteOp,
 };
 use kvcore::{
     Core, CoreConfig, Effect, Event, Faults, Generation, GroupId, ReplicaId, Settings, SnapshotId,
