@@ -39,10 +39,21 @@ pub fn stderr(output: &Output) -> String {
 
 /// Recovers through one node, once the others count as down.
 pub async fn recover_on(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
+    let mut has_failed = false;
     wait_for("the recovery", READY_DEADLINE, async || {
         let output = kvctl_through(&[cluster.node(node)], &["recover", "--yes"]).await;
         let output = output.map_err(|error| error.to_string())?;
-        output.stdout.starts_with(b"recovered").then_some(()).ok_or(stderr(&output))
+        let text = String::from_utf8_lossy(&output.stdout);
+        // An attempt that fails can still take effect. The next attempt then lists it as a past recovery.
+        if text.starts_with("recovered") || (has_failed && text.contains("were recovered without"))
+        {
+            return Ok(());
+        }
+        if !output.status.success() {
+            has_failed = true;
+            println!("kvctl recover failed: {}", stderr(&output));
+        }
+        Err(format!("{text}{}", stderr(&output)))
     })
     .await
 }
