@@ -178,19 +178,22 @@ async fn a_watcher_whose_token_is_too_old_is_told_all_keys_that_there_are() -> a
     }
     let expected = [("{t}/busy".into(), Some("2".into())), ("{t}/kept".into(), Some("1".into()))];
     ensure!(listed == expected, "{listed:?}");
-    kvctl_ok(&cluster, &["put", "{t}/next", "3", "--ttl", "1s"]).await?;
     let mut told = Vec::new();
-    while told.len() < 2 {
-        match watch.next().await {
-            Some(Ok(Watched::Token(_))) => {}
-            // What happened while the keys were listed may come again.
-            Some(Ok(Watched::Put { key, .. })) if key == "{t}/busy" => {}
-            Some(Ok(watched)) => told.push(watched),
-            other => bail!("{other:?}"),
+    // An event has no value once the key has expired, so the TTL is set only after the first event has arrived.
+    for (flags, events) in [(&[][..], 1), (&["--ttl", "1s"], 3)] {
+        kvctl_ok(&cluster, &[&["put", "{t}/next", "3"], flags].concat()).await?;
+        while told.len() < events {
+            match watch.next().await {
+                Some(Ok(Watched::Token(_))) => {}
+                // What happened while the keys were listed may come again.
+                Some(Ok(Watched::Put { key, .. })) if key == "{t}/busy" => {}
+                Some(Ok(watched)) => told.push(watched),
+                other => bail!("{other:?}"),
+            }
         }
     }
     let is_put = matches!(&told[0], Watched::Put { value: Some(value), .. } if value == "3");
-    let has_expired = matches!(told[1], Watched::Removed { has_expired: true, .. });
+    let has_expired = matches!(told[2], Watched::Removed { has_expired: true, .. });
     ensure!(is_put && has_expired, "{told:?}");
     cluster.finish()
 }
