@@ -65,8 +65,9 @@ class Program:
 
     @property
     def printed(self) -> str:
-        """What it has printed until now, errors included."""
-        return self._log.read_text()
+        """The complete lines that it has printed, errors included. `print` writes in pieces."""
+        text = self._log.read_text()
+        return text[: text.rfind("\n") + 1]
 
     def wait_for(self, text: str, count: int = 1, seconds: float = 60.0) -> None:
         """Waits until it has printed something so often."""
