@@ -160,6 +160,7 @@ async fn a_mirror_stops_and_a_watch_starts_over_when_their_cluster_is_restored_f
     wait_count(&copy, "old").await?;
     let before = token(&source).await?;
     kvctl_ok(&source, &["scrub"]).await?;
+    (0..3).try_for_each(|it| source.node(it).pause())?;
     (0..3).try_for_each(|it| source.node(it).snapshot(&snapshot(it)))?;
     fill(&source, "lost").await?;
     wait_count(&copy, "lost").await?;

@@ -192,6 +192,7 @@ async fn restored_seconds_apart() -> anyhow::Result<Cluster> {
     let snapshot = |node: usize| snapshots.path().join(node.to_string());
     fill(&cluster, "old").await?;
     kvctl_ok(&cluster, &["scrub"]).await?;
+    (0..2).try_for_each(|it| cluster.node(it).pause())?;
     (0..2).try_for_each(|it| cluster.node(it).snapshot(&snapshot(it)))?;
     fill(&cluster, "lost").await?;
     kvctl_ok(&cluster, &["scrub"]).await?;

@@ -44,6 +44,8 @@ async fn with_a_spare() -> anyhow::Result<Cluster> {
 /// Takes snapshots of nodes that know everything so far to be committed.
 async fn snapshot(cluster: &Cluster, nodes: &[usize], to: &Path) -> anyhow::Result<()> {
     kvctl_ok(cluster, &["scrub"]).await?;
+    // All at one moment. A later snapshot with one more committed entry would be set aside.
+    nodes.iter().try_for_each(|it| cluster.node(*it).pause())?;
     nodes.iter().try_for_each(|it| cluster.node(*it).snapshot(&to.join(it.to_string())))
 }
 
