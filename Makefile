@@ -188,11 +188,12 @@ bench: setup
 	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --bin bench --locked
 	@"$(CARGO_TARGET_DIR)/release/bench" $(BENCH)
 
-## make capacity: run three nodes with 10 GiB of data and 1 GiB of memory each, through a join and a node crash.
-## It needs root for memory cgroups, and 50 GiB free in TMPDIR (default: /var/tmp); CAPACITY=--help lists the options.
+## make capacity: run three nodes with 1 GiB of memory each through a join and a crash (CASE=join, 10 GiB of data), and
+## through an outage and a disk replacement (CASE=outage, 4 GiB). It needs root for memory cgroups and loop devices, and
+## 50 GiB free in TMPDIR (default: /var/tmp); CAPACITY=--help lists the options.
 capacity: setup
 	$(CARGO) build $(PROFILE) --workspace --bin kvnode --bin kvctl --bin capacity --features integration-tests/long-runs --locked
-	@TMPDIR="$${TMPDIR:-/var/tmp}" "$(CARGO_TARGET_DIR)/release/capacity" $(CAPACITY)
+	@TMPDIR="$${TMPDIR:-/var/tmp}" "$(CARGO_TARGET_DIR)/release/capacity" $(if $(CASE),--case $(CASE)) $(CAPACITY)
 
 ## make fleet: run 120 nodes on this machine through a join and the loss of a zone. It needs 20 GiB of memory;
 ## FLEET=--help lists the options.

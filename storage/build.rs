@@ -1,7 +1,8 @@
 //! Compiles what RocksDB's C API lacks, against the headers of the RocksDB that is linked.
 
 fn main() {
-    const SOURCES: [&str; 2] = ["src/compaction/rate.cc", "src/memtable.cc"];
+    const SOURCES: [&str; 4] =
+        ["src/compaction/inspect.cc", "src/compaction/rate.cc", "src/memtable.cc", "src/trash.cc"];
     SOURCES.iter().for_each(|source| println!("cargo:rerun-if-changed={source}"));
     let sources = std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR").expect("librocksdb-sys sets it");
     let mut build = cc::Build::new();

@@ -1,5 +1,7 @@
-//! A cluster with far more data than memory: it is loaded, a node joins, a node is killed and restarted, and every
-//! key is read back. The clients of [hot keys](crate::hot_keys) run under the linearizability checker meanwhile.
+//! Clusters with far more data than memory, in two cases. The module `outage` has the second.
+//!
+//! In the first case, the cluster is loaded, a node joins, a node is killed and restarted, and every key is read back.
+//! The clients of [hot keys](crate::hot_keys) run under the linearizability checker meanwhile.
 //!
 //! Nodes run with default settings, each in its own memory cgroup. No rate or latency makes the run fail; a wrong or
 //! missing value, a history that is not linearizable, or a node that exits does.
@@ -9,8 +11,9 @@ mod clients;
 mod data;
 mod meter;
 mod monitor;
+mod outage;
+mod probe;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -26,6 +29,7 @@ use crate::cluster::{Cluster, ClusterOptions, find_program};
 use crate::growth::{begin, order};
 use crate::history::{Operation, RunClock};
 use crate::hot_keys::{HotClient, Protocol, Shared};
+use crate::outage::{Commits, bulk};
 use crate::plans::wait_plan;
 use crate::wait::{hold, wait_for};
 use cgroup::Cgroups;
@@ -35,9 +39,9 @@ use monitor::Monitor;
 
 /// The last node joins the first node's zone and takes half of its data.
 const NODES: [&str; 4] = ["n1", "n2", "n3", "n4"];
-/// The node that is killed, and the node that it has to catch up with. Both hold all partitions.
+/// The node that is killed. It holds all partitions.
 const KILLED: usize = 1;
-const WITNESS: usize = 2;
+const GIBIBYTES_DEFAULT: f64 = 10.0;
 /// Disk space for each GiB of data: three and a half replicas, and a quarter more for compactions.
 const DISK_PER_GIB: f64 = 3.5 * 1.25;
 /// GiB for the WAL, Raft log and disk reserve of all nodes.
@@ -53,39 +57,69 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECKED_CLIENTS: u32 = 4;
 const CHECKED_PACE: Duration = Duration::from_millis(100);
 
-/// Loads three nodes with more data than memory, joins a fourth, kills one, and reads every key back.
+/// Runs three nodes with more data than memory through a join, a crash and an outage.
 ///
 /// The data goes to TMPDIR. The variables KVNODE and KVCTL name other binaries than those beside this one.
 #[derive(Clone, Debug, clap::Parser)]
 pub struct Options {
-    /// GiB of values on each of the three initial nodes.
-    #[arg(long, default_value_t = 10.0)]
-    pub gibibytes: f64,
-    /// Keys with values of 32 to 512 bytes. The rest of the data is in values of 4 to 256 KiB.
-    #[arg(long, default_value_t = 1_000_000)]
-    pub small_keys: u64,
+    /// Run only this case.
+    #[arg(long, value_enum)]
+    pub case: Option<Case>,
+    /// GiB of values on each of the three initial nodes, such as 0.25 (default: 10 for join, 4 for outage).
+    #[arg(long)]
+    pub gibibytes: Option<f64>,
     /// Memory limit of each node, page cache included.
     #[arg(long, default_value_t = 1024)]
     pub memory_mebibytes: u64,
     /// Number of partitions.
     #[arg(long, default_value_t = 256)]
     pub partitions: u32,
-    /// Length in seconds of each phase that has no end of its own.
+    /// For join: keys with values of 32 to 512 bytes. The rest of the data is in values of 4 to 256 KiB.
+    #[arg(long, default_value_t = 1_000_000)]
+    pub small_keys: u64,
+    /// For join: length in seconds of each phase that has no end of its own.
     #[arg(long, default_value_t = 30)]
     pub seconds: u64,
-    /// Operations per second in the paced phases.
+    /// For join: operations per second in the paced phases.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: u32,
-    /// Throttle of snapshot transfers, in bytes per second.
+    /// For join: throttle of snapshot transfers, in bytes per second.
     #[arg(long, default_value = "128MiB")]
     pub throttle: String,
+    /// For outage: requests that the bulk load has in flight.
+    #[arg(long, default_value_t = bulk::WORKERS, value_parser = clap::value_parser!(u16).range(1..))]
+    pub writers: u16,
+}
+
+/// What happens to the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Case {
+    /// A fourth node joins, a node is killed and restarted, and every key is read back.
+    Join,
+    /// On disks of the recommended size, a node is away while all data is overwritten. Later its disk is replaced.
+    Outage,
+}
+
+/// Runs the chosen case, or both.
+pub async fn run(options: &Options) -> anyhow::Result<()> {
+    let is_chosen = |case: Case| options.case.is_none_or(|chosen| chosen == case);
+    if is_chosen(Case::Join) {
+        println!("==== join");
+        Box::pin(run_join(options)).await?;
+    }
+    if is_chosen(Case::Outage) {
+        println!("==== outage");
+        Box::pin(outage::run(options)).await?;
+    }
+    Ok(())
 }
 
 /// Runs all phases and prints the results of each when it ends.
-pub async fn run(options: &Options) -> anyhow::Result<()> {
+async fn run_join(options: &Options) -> anyhow::Result<()> {
     let started = Instant::now();
-    check_disk(options.gibibytes)?;
-    let data = Data::new(options.small_keys, (options.gibibytes * GIB) as u64)?;
+    let gibibytes = options.gibibytes.unwrap_or(GIBIBYTES_DEFAULT);
+    check_disk(gibibytes * DISK_PER_GIB + DISK_FIXED_GIB)?;
+    let data = Data::new(options.small_keys, (gibibytes * GIB) as u64)?;
     println!("{data}; {} MiB of memory for each node", options.memory_mebibytes);
     let cgroups = Cgroups::create(&NODES, options.memory_mebibytes << 20)?;
     let program = Some(cgroups.launcher(&find_program("kvnode", "KVNODE")?)?);
@@ -97,7 +131,7 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
     let mut monitor = Monitor::new(&cluster, &cgroups);
     let ended = tokio::select! {
         ended = Box::pin(phases(&cluster, &clients, options)) => ended,
-        exited = monitor.watch(&clients.meter) => Err(exited),
+        exited = monitor.watch(|| clients.meter.progress()) => Err(exited),
     };
     if ended.is_err() {
         clients.meter.end_phase();
@@ -112,13 +146,13 @@ pub async fn run(options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn check_disk(gibibytes: f64) -> anyhow::Result<()> {
+/// Fails unless the temporary directory is on a disk with `needed` GiB free.
+fn check_disk(needed: f64) -> anyhow::Result<()> {
     let directory = std::env::temp_dir();
     let shown = directory.display();
     let disk = rustix::fs::statfs(&directory).with_context(|| format!("cannot read {shown}"))?;
     ensure!(disk.f_type as u32 != TMPFS, "{shown} is a tmpfs: set TMPDIR to a directory on a disk");
     let free = disk.f_bavail as f64 * disk.f_bsize as f64 / GIB;
-    let needed = gibibytes * DISK_PER_GIB + DISK_FIXED_GIB;
     ensure!(
         free >= needed,
         "{shown} has {free:.0} GiB free, but the run needs {needed:.0} GiB: free some space, set TMPDIR, or lower \
@@ -193,12 +227,7 @@ async fn join(cluster: &Cluster, options: &Options) -> anyhow::Result<()> {
 
 /// Starts the killed node, and waits until it has applied all that was committed at its start.
 async fn restart(cluster: &Cluster) -> anyhow::Result<()> {
-    let replicas = async |node| {
-        let info = cluster.info(node).await.map_err(|error| format!("{error:#}"))?;
-        Ok::<_, String>(info.replicas.unwrap_or_default())
-    };
-    let committed =
-        wait_for("commit indexes", STAGE_TIMEOUT, async || replicas(WITNESS).await).await?;
+    let commits = Commits::read(cluster).await?;
     let started = Instant::now();
     cluster.node(KILLED).start()?;
     for path in ["/livez", "/readyz"] {
@@ -206,17 +235,7 @@ async fn restart(cluster: &Cluster) -> anyhow::Result<()> {
         wait_for(&format!("n2's {path}"), STAGE_TIMEOUT, is_ok).await?;
         println!("n2 returns 200 for {path} after {:.1?}", started.elapsed());
     }
-    wait_for("n2 to catch up", STAGE_TIMEOUT, async || {
-        let applied: HashMap<_, _> =
-            replicas(KILLED).await?.iter().map(|it| (it.partition, it.applied_index)).collect();
-        let behind =
-            committed.iter().filter(|it| applied.get(&it.partition) < Some(&it.commit_index));
-        match behind.count() {
-            0 => Ok(()),
-            count => Err(format!("{count} partitions are behind")),
-        }
-    })
-    .await?;
+    commits.wait_applied(cluster, KILLED, 0, STAGE_TIMEOUT).await?;
     println!("n2 has caught up after {:.1?}", started.elapsed());
     Ok(())
 }

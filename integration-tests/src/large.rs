@@ -243,6 +243,7 @@ impl Large {
             | Effect::SweepGeneration { .. }
             | Effect::ReplicaCreated { .. }
             | Effect::ReplicaRemoved { .. }
+            | Effect::Applied { .. }
             | Effect::DataReplaced { .. }
             | Effect::DifferenceOver { .. }
             | Effect::ViewChanged(_) => {}

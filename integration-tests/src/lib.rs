@@ -34,6 +34,7 @@ pub mod matrix;
 pub mod measure;
 pub mod nemesis;
 pub mod network;
+pub mod outage;
 pub mod plain_http;
 pub mod plans;
 pub mod power_cut;

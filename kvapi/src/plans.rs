@@ -22,6 +22,9 @@ pub const PLAN_STAGE_PATH: &str = "/v1/admin/plan/stage";
 pub const PLAN_CLEAR_PATH: &str = "/v1/admin/plan/clear";
 /// Path of [`ApplyRequest`].
 pub const PLAN_APPLY_PATH: &str = "/v1/admin/plan/apply";
+/// The query that overrides the rule `disk-space` for one request to [`PLAN_PATH`],
+/// [`PLAN_STAGE_PATH`] or [`PLAN_APPLY_PATH`].
+pub const IGNORE_DISK_SPACE_QUERY: &str = "ignore_disk_space=true";
 /// Path of [`RemoveNodeRequest`].
 pub const REMOVE_NODE_PATH: &str = "/v1/admin/node/remove";
 /// Path of [`Migrations`].
@@ -149,7 +152,7 @@ pub struct PlanPreview {
     pub primaries_moved: u64,
     /// The minimum number of primary changes that could reach the new distribution.
     pub primaries_moved_min: u64,
-    /// Estimated total size of the transfers, in bytes.
+    /// Estimated bytes that the transferred replicas take on disk, after compression.
     pub bytes_moved: u64,
     /// Nodes that did not report their sizes. The byte estimates may be too low, and their free
     /// space is unchecked.

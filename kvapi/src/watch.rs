@@ -1,5 +1,6 @@
 //! `GET /v1/watch`: changes to keys, as server-sent events.
 
+use http::HeaderName;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -7,6 +8,9 @@ use utoipa::ToSchema;
 pub const WATCH_PATH: &str = "/v1/watch";
 /// Media type of the response.
 pub const CONTENT_TYPE_EVENTS: &str = "text/event-stream";
+/// `true` in the response if an unavailable partition may have lost writes from before the resume token. If it has,
+/// the stream ends when the partition recovers.
+pub const KV_TOKEN_UNCHECKED: HeaderName = HeaderName::from_static("kv-token-unchecked");
 
 /// The type of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

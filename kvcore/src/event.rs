@@ -10,6 +10,7 @@ use thiserror::Error;
 
 use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterState, RecoveryName};
 use crate::faults::Hold;
+use crate::flow::log_space::DiskHeadroom;
 use crate::flow::{Limit, Load, Pressure};
 use crate::identity::{Fence, Incarnation};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
@@ -196,6 +197,8 @@ pub enum Event<R> {
     },
     /// The room on this node's disk changed.
     DiskRoom(DiskRoom),
+    /// The free space on this node's disk changed noticeably.
+    DiskHeadroom(DiskHeadroom),
     /// The store came closer to one of its limits, or moved away from it.
     StorePressure(Pressure),
     /// Hold plans back in one place, or let them go on; only tests do.
@@ -342,6 +345,11 @@ pub enum Effect<R> {
     },
     /// A newer view is in force on this node; it is durable with the next sync.
     ViewChanged(Arc<ClusterState>),
+    /// A replica has applied entries since [`ReadGate::watch_applied`] was called.
+    Applied {
+        /// The partition.
+        partition: PartitionId,
+    },
     /// All data of a replica was replaced: what could not be read of it is gone.
     DataReplaced {
         /// The group.

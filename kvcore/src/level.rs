@@ -19,6 +19,7 @@
 //! | 11 | leaders run Redis transactions and scripts, batches can check keys, and Redis databases can be enabled |
 //! | 12 | an idempotency key is the same with and without quotes |
 //! | 13 | nodes report their number of shards, and partitions sleep on all shards |
+//! | 14 | nodes under disk pressure ask leaders to truncate logs, and membership commands are applied once |
 
 use std::fmt;
 
@@ -75,8 +76,11 @@ impl Level {
     pub const TWELFTH: Self = Self(12);
     /// The level since which nodes report their number of shards, and partitions sleep on all shards.
     pub const THIRTEENTH: Self = Self(13);
+    /// The level since which nodes under disk pressure ask leaders to truncate logs, and membership commands are
+    /// applied once.
+    pub const FAILURE_ISOLATION: Self = Self(14);
     /// The newest level that this program supports. It supports all earlier ones, too.
-    pub const NEWEST: Self = Self::THIRTEENTH;
+    pub const NEWEST: Self = Self::FAILURE_ISOLATION;
 
     /// Its number.
     #[must_use]

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use migration::Observed;
 use placement::{Epoch, PartitionId};
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::{Entry, Message, MessageType};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::cluster::{ClusterState, ViewChange};
 use crate::codec::Since;
 use crate::flow::Load;
+use crate::flow::log_space::LogPressure;
 use crate::ids::{GroupId, LogIndex, ReplicaId, Revision, Term};
 use crate::outline::Outline;
 use crate::partition::PartitionDigest;
@@ -135,6 +136,36 @@ pub enum PeerMessage {
     SleepHeartbeat(SleepHeartbeat),
     /// The response to it. Since feature level 10.
     SleepResponse(SleepResponse),
+}
+
+/// Appends with more bytes than this give way to smaller ones when memory is short.
+pub const LARGE_APPEND_BYTES: usize = 64 << 10;
+
+impl PeerMessage {
+    /// The message, if it brings commands for a partition. Such appends are dropped when memory is short.
+    pub fn as_data_append(&mut self) -> Option<&mut Message> {
+        let Self::Raft { group, message } = self else { return None };
+        let has_data = message.entries.iter().any(|entry| !entry.data.is_empty());
+        (has_data && *group != GroupId::CLUSTER).then_some(message)
+    }
+}
+
+/// The memory that the entries of a message take.
+#[must_use]
+pub fn entries_memory(message: &Message) -> usize {
+    message.entries.iter().map(|entry| size_of::<Entry>() + entry.data.len()).sum()
+}
+
+/// Removes the entries from an append, as if they had been lost. The follower still reports a gap before them. A new
+/// leader's first entry, which is empty, stays: reads wait for it.
+pub fn drop_entries(append: &mut Message) {
+    let empty = append.entries.iter().take_while(|entry| entry.data.is_empty()).count();
+    // Truncating the field itself would keep the entries for reuse.
+    let mut entries = append.take_entries().into_vec();
+    entries.truncate(empty);
+    entries.shrink_to_fit();
+    append.set_entries(entries.into());
+    append.commit = append.commit.min(append.index.saturating_add(empty as u64));
 }
 
 /// The heartbeat of the sleeping groups that two nodes share.
@@ -297,6 +328,9 @@ pub struct NodeHeartbeat {
     /// How many shards the sender has.
     #[serde(with = "Since::<13>")]
     pub shards: Shards,
+    /// Whether the sender needs its logs truncated.
+    #[serde(with = "Since::<14>")]
+    pub log_pressure: LogPressure,
 }
 
 /// What a heartbeat says of clocks.

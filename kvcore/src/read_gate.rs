@@ -33,6 +33,8 @@ pub struct ReadGate {
     renewal_asked: AtomicBool,
     is_learner: AtomicBool,
     has_reader: AtomicBool,
+    /// Whether a watch waits for the applied index to change.
+    has_watcher: AtomicBool,
     lease_unchecked: bool,
 }
 
@@ -129,6 +131,20 @@ impl ReadGate {
     /// Whether somebody has since the last call.
     pub(crate) fn take_reader(&self) -> bool {
         self.has_reader.load(Ordering::Relaxed) && self.has_reader.swap(false, Ordering::Relaxed)
+    }
+
+    /// Returns the applied index, and requests one [`Effect::Applied`](crate::Effect::Applied) for its next change
+    /// while the partition keeps events.
+    #[must_use]
+    pub fn watch_applied(&self) -> LogIndex {
+        // Both sides swap. So either the core sees the request, or this call sees the core's new index.
+        self.has_watcher.swap(true, Ordering::AcqRel);
+        self.applied()
+    }
+
+    /// Takes that request, after the applied index has changed.
+    pub(crate) fn take_watcher(&self) -> bool {
+        self.has_watcher.swap(false, Ordering::AcqRel)
     }
 
     /// Whether the replica sleeps.

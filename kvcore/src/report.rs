@@ -1,9 +1,6 @@
 //! What a node tells others of itself, its disk and its replicas: for status pages, plans and metrics.
 //!
-//! Sizes, which are those before compression, and numbers of keys are estimates: the store knows the
-//! bytes of its files by partition, but what is in memory, how well it compresses, and the number of
-//! keys, only in total. Nothing is decided by them except whether
-//! a plan fits on a disk.
+//! Sizes and numbers of keys are estimates. They decide only whether a plan fits on a disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -64,6 +61,9 @@ pub struct NodeReport {
     /// The unsupported Redis commands that it has rejected since its start, counted by name.
     #[serde(with = "Since::<11>")]
     pub redis_rejected: BTreeMap<String, u64>,
+    /// The bytes that each replica would take on another disk: compressed, and without garbage.
+    #[serde(with = "Since::<14>")]
+    pub live_bytes: BTreeMap<PartitionId, u64>,
 }
 
 /// What a node has measured of its disk, its links and its clock.
@@ -133,7 +133,7 @@ pub struct ReplicaReport {
     pub raft: RaftReport,
     /// Number of keys, estimated.
     pub keys: u64,
-    /// Bytes of keys and values, estimated.
+    /// Bytes of keys and values before compression, estimated.
     pub bytes: u64,
     /// Thousandths of reads per second that this node served, lately.
     pub millireads: u64,

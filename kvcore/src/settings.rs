@@ -51,6 +51,11 @@ pub struct Settings {
     pub prefetch_bytes_max: usize,
     /// Bytes of committed entries that may wait to be applied on a node before flow control rejects writes.
     pub unapplied_bytes_max: u64,
+    /// Memory for log entries. Followers take no entries while this many bytes wait for the disk, and a quarter of it
+    /// caches applied entries.
+    pub log_memory_bytes: u64,
+    /// Bytes of entries from disk that may be in flight to all followers that catch up.
+    pub catch_up_bytes_max: u64,
     /// Bytes of entries in one append message.
     pub append_bytes_max: u64,
     /// Append messages under way to one follower.
@@ -112,6 +117,8 @@ impl Default for Settings {
             turn_bytes_max: 16 << 20,
             prefetch_bytes_max: 32 << 20,
             unapplied_bytes_max: 64 << 20,
+            log_memory_bytes: 256 << 20,
+            catch_up_bytes_max: 64 << 20,
             append_bytes_max: 1 << 20,
             append_inflight_max: 64,
             uncommitted_bytes_max: 32 << 20,
@@ -148,6 +155,12 @@ impl Settings {
         let stretch = u32::try_from(nodes / NODES_PER_STRETCH).unwrap_or(u32::MAX);
         let stretched = self.node_heartbeat.saturating_mul(stretch);
         stretched.min(self.scaled(self.node_heartbeat) / 2).max(self.node_heartbeat)
+    }
+
+    /// A partition whose replicas keep up has a shorter log, except between a large write and the next tick.
+    #[must_use]
+    pub fn short_log_bytes(&self) -> u64 {
+        self.log_truncate_bytes.saturating_mul(2)
     }
 
     /// Length of a Raft tick.

@@ -54,13 +54,25 @@ impl Limit {
 struct Budget {
     instructions: u64,
     deadline: Instant,
+    memory_bytes_max: usize,
     halt: Option<Halt>,
 }
 
 /// Begins a run with a full budget.
-pub(crate) fn reset(lua: &Lua) {
+pub(crate) fn reset(lua: &Lua, memory_bytes_max: usize) {
     let deadline = Instant::now() + DURATION_MAX;
-    lua.set_app_data(Budget { instructions: 0, deadline, halt: None });
+    lua.set_app_data(Budget { instructions: 0, deadline, memory_bytes_max, halt: None });
+}
+
+/// The memory limit of the current run. Library functions apply it to the buffers that they fill outside of Lua.
+pub(crate) fn memory_bytes_max(lua: &Lua) -> usize {
+    budget(lua).memory_bytes_max
+}
+
+/// Whether a run was halted by its memory limit.
+#[must_use]
+pub fn is_memory_limit(halt: &Halt) -> bool {
+    *halt == Limit::Memory.halt()
 }
 
 /// Counts instructions. Fails if the run is halted or has exceeded a limit.

@@ -36,6 +36,7 @@ pub struct Lua {
     cache_bytes: usize,
     /// The memory in use after the last full collection.
     live_bytes: usize,
+    memory_bytes_max: usize,
 }
 
 /// The interpreter could not be created.
@@ -51,7 +52,7 @@ impl Lua {
     pub fn new() -> Result<Self, SetupError> {
         let libraries = StdLib::STRING | StdLib::TABLE | StdLib::MATH;
         let state = mlua::Lua::new_with(libraries, LuaOptions::new())?;
-        budget::reset(&state);
+        budget::reset(&state, MEMORY_BYTES_MAX);
         let host_slot = state.create_table_with_capacity(1, 0)?;
         // mlua panics if it cannot grow its stack of references, as at the memory limit. The stack never shrinks.
         let references = (0..REFERENCES_RESERVED).map(|_| state.create_string(""));
@@ -72,8 +73,14 @@ impl Lua {
             cache: HashMap::new(),
             cache_bytes: 0,
             live_bytes: state.used_memory(),
+            memory_bytes_max: MEMORY_BYTES_MAX,
             state,
         })
+    }
+
+    /// Sets the memory limit of the next runs, up to [`MEMORY_BYTES_MAX`].
+    pub fn limit_memory(&mut self, bytes: usize) {
+        self.memory_bytes_max = bytes.min(MEMORY_BYTES_MAX);
     }
 
     fn function(&mut self, script: &Script) -> Result<Function, Reply> {
@@ -98,14 +105,14 @@ impl Lua {
 
     /// Gives the next run its own limits, settings and arguments.
     fn prepare(&self, keys: &[Bytes], arguments: &[Bytes]) -> mlua::Result<()> {
-        budget::reset(&self.state);
+        budget::reset(&self.state, self.memory_bytes_max);
         library::reset(&self.state);
         // Setting the hook again also restarts its count. Coroutines inherit it.
         let triggers = HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS);
         self.state.set_global_hook(triggers, |lua, _| {
             budget::charge(lua, HOOK_INSTRUCTIONS.into()).map(|()| VmState::Continue)
         })?;
-        self.state.set_memory_limit(self.state.used_memory() + MEMORY_BYTES_MAX)?;
+        self.state.set_memory_limit(self.state.used_memory() + self.memory_bytes_max)?;
         self.globals.raw_set("KEYS", convert::strings(&self.state, keys)?)?;
         self.globals.raw_set("ARGV", convert::strings(&self.state, arguments)?)
     }

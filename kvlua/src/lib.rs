@@ -19,6 +19,7 @@ mod value;
 
 pub use budget::{
     DURATION_MAX, INSTRUCTIONS_MAX, MEMORY_BYTES_MAX, REPLY_BYTES_MAX, REPLY_DEPTH_MAX,
+    is_memory_limit,
 };
 pub use interpreter::{Lua, SetupError};
 

@@ -194,6 +194,20 @@ fn no_catcher_stops_a_halt() {
 }
 
 #[test]
+fn a_script_that_exceeds_a_lowered_memory_limit_can_run_again_with_the_full_limit() {
+    let mut lua = Lua::new().unwrap();
+    let grows = "local t = {} for i = 1, 8 do t[i] = string.rep('x', 500000 + i) end";
+    let catches = format!("pcall(function() {grows} end)");
+    let concatenates = "local s = 'x' for i = 1, 22 do s = s .. s end";
+    for code in [grows, &catches, concatenates, "string.rep('x', 4000000)"] {
+        lua.limit_memory(1 << 20);
+        assert!(crate::is_memory_limit(&run(&mut lua, code).unwrap_err()), "{code}");
+        lua.limit_memory(usize::MAX);
+        assert_eq!(run(&mut lua, code), Ok(Reply::Null), "{code}");
+    }
+}
+
+#[test]
 fn endless_loops_are_halted() {
     let scripts = [
         "while true do end",

@@ -16,7 +16,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
 use crate::config;
-use crate::config::{Config, ConfigError, DescriptorShares, HostPort, Invocation, Machine};
+use crate::config::{
+    ByteSize, Config, ConfigError, DescriptorShares, HostPort, Invocation, Machine,
+};
 use crate::control::registration::RegistrationState;
 use crate::frontend::rejection::chain;
 use crate::frontend::state::Frontend;
@@ -136,10 +138,13 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
     let read_file = |path: &Path| kvinput::text::read_small(std::fs::File::open(path)?);
     // First, because the default of `open_files_max` follows the raised limit.
     let raised = raise_descriptor_limit();
+    let machine = Machine::detect();
+    // For the offline commands, which read no configuration.
+    let memory = ByteSize::of_u64(machine.memory_bytes);
+    allocator::limit_arenas(config::malloc_arenas(machine.cpus, memory));
     if let Some(done) = offline::run(arguments.get(1..).unwrap_or_default()) {
         return Ok(done?);
     }
-    let machine = Machine::detect();
     match config::load(arguments, environment, read_file, &machine)? {
         Invocation::Print(text) => {
             let mut output = std::io::stdout();
@@ -150,17 +155,22 @@ fn invoke(arguments: Vec<OsString>, hooks: TestHooks) -> Result<(), Failure> {
             })
         }
         Invocation::Run(mut config) => {
+            // Before the log starts its thread.
+            allocator::limit_arenas(config.malloc_arenas(&machine));
             logging::start(&config.log_level, config.log_format)?;
             if let Err(error) = raised {
                 let current = machine.descriptors;
                 tracing::warn!(%error, current, "cannot raise the limit of open files");
             }
             config.tilde_warnings().for_each(|warning| tracing::warn!("{warning}"));
+            for warning in config.raise_tiny_sizes() {
+                tracing::warn!("{warning}");
+            }
             divide_descriptors(&mut config, machine.descriptors);
             let mut builder = tokio::runtime::Builder::new_multi_thread();
             builder.enable_all().thread_name("kvnode-io");
-            if config.worker_threads > 0 {
-                builder.worker_threads(config.worker_threads);
+            if let Some(threads) = config.network_threads() {
+                builder.worker_threads(threads);
             }
             let runtime = builder
                 .build()
@@ -310,6 +320,8 @@ fn log_sizing(config: &Config, machine: &Machine) {
         response_buffer_bytes = %config.answers_bytes_max,
         background_jobs = config.background_jobs,
         shards = config.shards,
+        worker_threads = tokio::runtime::Handle::current().metrics().num_workers(),
+        malloc_arenas = config.malloc_arenas(machine),
         open_files_max = config.open_files_max,
         "resource limits configured"
     );
@@ -370,6 +382,7 @@ fn node_config(
         client_advertised: advertised.unwrap_or_else(|| listened.to_string()),
         seeds: config.seeds.iter().map(text).collect(),
         value_bytes_max: config.value_bytes_max.get(),
+        memory_bytes: config.memory_bytes.get(),
         disk_reserve_bytes: config.disk_reserve_bytes.get() as u64,
         storage: config.storage_settings(),
         settings: config.core_settings(),

@@ -16,7 +16,6 @@ use super::database::Database;
 use super::error::{StorageError, chain};
 use super::keys::{self, Family, KeyRange};
 use super::read_point::ReadPoint;
-use super::trash;
 use super::wal::masked_crc32c;
 
 /// Layout of a blob file (`blob_log_format.h`): a header, records, a footer. A record starts with the lengths of its
@@ -138,7 +137,7 @@ impl Database {
             return Ok(());
         };
         files.retain(|file| !live.contains(&format!("blob_file_number: {} ", file.number)));
-        files.iter().try_for_each(|file| trash::discard(&file.path))
+        files.iter().try_for_each(|file| fs::remove_file(&file.path))
     }
 
     /// Reads all data, unless `go_on` says no. Returns `None` if all of it is readable. Otherwise it returns the

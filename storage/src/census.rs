@@ -1,8 +1,11 @@
 //! How many keys and bytes the replicas hold.
 //!
 //! RocksDB's own estimate counts index rows, old versions and tombstones, and an exact counter would cost each put a
-//! read. So replicas are counted by reading them, for a bounded share of the time. A replica that has changed much
-//! since it was counted is estimated from the space that it takes, by the ratios in the replicas counted last.
+//! read. So replicas are counted by reading them, for a bounded share of the time. A replica that has changed since it
+//! was counted is estimated from the space that it takes.
+
+mod count;
+mod rows;
 
 use std::collections::HashMap;
 use std::sync::PoisonError;
@@ -11,16 +14,16 @@ use std::time::{Duration, Instant};
 use kvcore::{Generation, Version};
 use placement::PartitionId;
 
+use self::count::{Count, Stop, Tally};
 use super::database::Database;
-use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
-use super::read_point::{look_options, set_deadline};
+use super::keys::{self, Family, KeyRange};
 
 /// Counting takes at most one part in so many of the time.
 const TIME_SHARE: u32 = 50;
 /// Time that may be saved up for counting, and that one call may use.
 const SAVED_MAX: Duration = Duration::from_secs(1);
 const CALL_MAX: Duration = Duration::from_millis(100);
-/// A count holds until there was one write for so many of its keys.
+/// A count of keys holds until there was one write for so many of them.
 const KEYS_PER_WRITE: u64 = 20;
 
 /// A replica whose size is wanted.
@@ -43,26 +46,51 @@ pub struct ReplicaSize {
     pub bytes: u64,
     /// Bytes in table and blob files.
     pub bytes_on_disk: u64,
+    /// Bytes that a new replica would take on disk: compressed, with unflushed writes, and without garbage.
+    pub live_bytes: u64,
 }
 
 /// What has been counted.
 #[derive(Debug, Default)]
 pub(super) struct Census {
-    counts: HashMap<PartitionId, (CountedReplica, Tally)>,
-    /// The count in progress, with the stored key at which it resumes.
-    counting: Option<(CountedReplica, Tally, Vec<u8>)>,
+    counts: HashMap<PartitionId, Counted>,
+    counting: Option<(CountedReplica, Count)>,
     /// The partition that was begun last.
     last: Option<PartitionId>,
     /// The counts that were completed lately, with the space that their replicas took; older ones weigh less.
     sample: (Tally, u64),
     /// The time used is paid off then.
     paid_at: Option<Instant>,
+    /// The version of the set of files when the blobs were last measured.
+    files: u64,
 }
 
-#[derive(Clone, Copy, Debug, Default)]
-struct Tally {
-    keys: u64,
-    bytes: u64,
+/// A completed count, with the space that was in use then.
+#[derive(Clone, Copy, Debug)]
+struct Counted {
+    replica: CountedReplica,
+    tally: Tally,
+    tables: u64,
+    shared: Shared,
+}
+
+/// The space that RocksDB reports only for all replicas together.
+#[derive(Clone, Copy, Debug)]
+struct Shared {
+    blobs: u64,
+    memory: u64,
+    /// The sum of the replicas' versions.
+    writes: u64,
+}
+
+/// The space that is in use, garbage included. The lists are in the order of the replicas.
+struct Usage {
+    tables: Vec<u64>,
+    /// Tables and a share of the blobs.
+    on_disk: Vec<u64>,
+    /// The same, and a share of the memtables.
+    space: Vec<u64>,
+    shared: Shared,
 }
 
 impl Database {
@@ -77,73 +105,93 @@ impl Database {
     pub(super) fn estimated_bytes(&self, replica: &CountedReplica) -> u64 {
         let space = self.bytes_on_disk(replica.partition, replica.generation);
         let census = self.inner.census.lock().unwrap_or_else(PoisonError::into_inner);
-        census.estimate(replica, space, census.sample).bytes
+        census.estimate(replica, space, census.sample).1
     }
 
     /// The sizes of the node's replicas, which are given in the order of their partitions. Reads the disk for a
     /// tenth of a second at most, if that is not slow.
     #[must_use]
     pub fn replica_sizes(&self, replicas: &[CountedReplica]) -> Vec<ReplicaSize> {
+        let mut census = self.inner.census.lock().unwrap_or_else(PoisonError::into_inner);
+        // The compactor measures them too, but not while a compaction keeps it busy.
+        let files = self.property(Family::Data, "rocksdb.current-super-version-number");
+        if std::mem::replace(&mut census.files, files) != files {
+            self.measure_blobs();
+        }
+        let usage = self.usage(replicas);
+        census.count(self, replicas, &usage);
+        let sample = census.sample(self, replicas, &usage);
+        let live = census.live_bytes(replicas, &usage);
+        let size = |(index, replica): (usize, &CountedReplica)| {
+            let (keys, bytes) = census.estimate(replica, usage.space[index], sample);
+            // A few writes can add many bytes.
+            let bytes = if census.is_current(replica) { bytes } else { bytes.max(live[index]) };
+            let system = keys::data_range(replica.partition, replica.generation.system());
+            let live_bytes = live[index] + self.table_bytes(Family::Data, &system);
+            ReplicaSize { keys, bytes, bytes_on_disk: usage.on_disk[index], live_bytes }
+        };
+        replicas.iter().enumerate().map(size).collect()
+    }
+
+    fn usage(&self, replicas: &[CountedReplica]) -> Usage {
         let tables = replicas.iter().map(|replica| {
             self.table_bytes(Family::Data, &keys::data_range(replica.partition, replica.generation))
         });
         let tables: Vec<u64> = tables.collect();
-        // RocksDB does not say whose blobs and memtable entries are.
         let (blobs, all_tables) = (self.blob_bytes().live(), tables.iter().sum());
         let memory = self.memtable_bytes(Family::Data);
         let writes = replicas.iter().fold(0, |sum, it| it.version.get().saturating_add(sum));
         let on_disk: Vec<u64> =
             tables.iter().map(|it| it + scale(blobs, *it, all_tables)).collect();
         let in_memory = replicas.iter().map(|it| scale(memory, it.version.get(), writes));
-        let space: Vec<u64> = in_memory.zip(&on_disk).map(|(one, other)| one + other).collect();
-
-        let mut census = self.inner.census.lock().unwrap_or_else(PoisonError::into_inner);
-        census.count(self, replicas, &space);
-        let sample = census.sample(self, replicas, &tables, &space);
-        let size = |((replica, space), bytes_on_disk)| {
-            let Tally { keys, bytes } = census.estimate(replica, space, sample);
-            ReplicaSize { keys, bytes, bytes_on_disk }
-        };
-        replicas.iter().zip(space).zip(on_disk).map(size).collect()
+        let space = in_memory.zip(&on_disk).map(|(one, other)| one + other).collect();
+        Usage { tables, on_disk, space, shared: Shared { blobs, memory, writes } }
     }
 }
 
 impl Census {
+    fn is_current(&self, replica: &CountedReplica) -> bool {
+        self.counts.get(&replica.partition).is_some_and(|it| it.replica == *replica)
+    }
+
     /// Counts the replicas that have changed, in turn, for as long as there is time.
-    fn count(&mut self, database: &Database, replicas: &[CountedReplica], space: &[u64]) {
+    fn count(&mut self, database: &Database, replicas: &[CountedReplica], usage: &Usage) {
         let began = Instant::now();
         let paid_at = self.paid_at.unwrap_or(began).max(began);
         let until = began + SAVED_MAX.saturating_sub((paid_at - began) / TIME_SHARE).min(CALL_MAX);
-        self.counts.retain(|_, (counted, _)| place_of(replicas, counted).is_some());
+        self.counts.retain(|_, counted| index_of(replicas, &counted.replica).is_some());
         let next = replicas.partition_point(|it| Some(it.partition) <= self.last);
-        let resumed = self.counting.as_ref().and_then(|(it, ..)| place_of(replicas, it));
+        let resumed = self.counting.as_ref().and_then(|(it, _)| index_of(replicas, it));
         if resumed.is_none() {
             self.counting = None;
         }
         let first = resumed.unwrap_or(next);
-        for place in (first..replicas.len()).chain(0..first) {
-            let replica = replicas[place];
-            let is_current = self.counts.get(&replica.partition).is_some_and(|it| it.0 == replica);
+        for index in (first..replicas.len()).chain(0..first) {
+            let replica = replicas[index];
             if Instant::now() >= until {
                 break;
-            } else if is_current && self.counting.is_none() {
+            } else if self.is_current(&replica) && self.counting.is_none() {
                 continue;
             }
-            let range = keys::data_range(replica.partition, replica.generation);
-            let (replica, mut tally, from) =
-                self.counting.take().unwrap_or((replica, Tally::default(), range.from));
+            let (replica, mut count) = self.counting.take().unwrap_or_else(|| {
+                (replica, Count::new(keys::data_range(replica.partition, replica.generation)))
+            });
             self.last = Some(replica.partition);
-            match walk(database, KeyRange { from, to: range.to }, &mut tally, until) {
-                Ok(Some(resume)) => self.counting = Some((replica, tally, resume)),
-                Ok(None) => {
-                    self.counts.insert(replica.partition, (replica, tally));
-                    let (Tally { keys, bytes }, sampled) = &mut self.sample;
-                    *keys = *keys - *keys / 8 + tally.keys;
-                    *bytes = *bytes - *bytes / 8 + tally.bytes;
-                    *sampled = *sampled - *sampled / 8 + space[place];
+            match count.run(database, until) {
+                Stop::OutOfTime => self.counting = Some((replica, count)),
+                Stop::Finished => {
+                    let (tally, tables, shared) = (count.tally, usage.tables[index], usage.shared);
+                    self.counts
+                        .insert(replica.partition, Counted { replica, tally, tables, shared });
+                    let blend = |sum: &mut u64, new: u64| *sum = *sum - *sum / 8 + new;
+                    let (sample, sampled) = &mut self.sample;
+                    blend(&mut sample.keys, tally.keys);
+                    blend(&mut sample.bytes, tally.bytes);
+                    blend(&mut sample.stored, tally.stored);
+                    blend(sampled, usage.space[index]);
                 }
                 // Reads and scrubs report damage.
-                Err(_) => {}
+                Stop::Failed => {}
             }
         }
         self.paid_at = Some(paid_at + began.elapsed() * TIME_SHARE);
@@ -154,63 +202,83 @@ impl Census {
         &self,
         database: &Database,
         replicas: &[CountedReplica],
-        tables: &[u64],
-        space: &[u64],
+        usage: &Usage,
     ) -> (Tally, u64) {
-        let partial = self.counting.as_ref().and_then(|(replica, tally, resume)| {
-            let place = place_of(replicas, replica)?;
+        let partial = self.counting.as_ref().and_then(|(replica, count)| {
+            let index = index_of(replicas, replica)?;
             let from = keys::data_prefix(replica.partition, replica.generation).to_vec();
-            let done = database.table_bytes(Family::Data, &KeyRange { from, to: resume.clone() });
-            Some((*tally, scale(space[place], done, tables[place])))
+            let to = count.rest.from.clone();
+            let done = database.table_bytes(Family::Data, &KeyRange { from, to });
+            Some((count.tally, scale(usage.space[index], done, usage.tables[index])))
         });
         partial.filter(|(_, space)| *space > self.sample.1).unwrap_or(self.sample)
     }
 
-    fn estimate(&self, replica: &CountedReplica, space: u64, sample: (Tally, u64)) -> Tally {
+    /// The keys of a replica, and their bytes before compression.
+    fn estimate(&self, replica: &CountedReplica, space: u64, sample: (Tally, u64)) -> (u64, u64) {
         let counted = self.counts.get(&replica.partition);
         let (version, tally) =
-            counted.map_or((0, Tally::default()), |it| (it.0.version.get(), it.1));
+            counted.map_or((0, Tally::default()), |it| (it.replica.version.get(), it.tally));
         let writes = replica.version.get().abs_diff(version);
         if writes <= tally.keys / KEYS_PER_WRITE {
-            return tally;
+            return (tally.keys, tally.bytes);
         }
-        let (Tally { keys, bytes }, sampled) = sample;
+        let (Tally { keys, bytes, .. }, sampled) = sample;
         // A write adds or removes one key at most.
         let (least, most) = (tally.keys.saturating_sub(writes), tally.keys.saturating_add(writes));
-        Tally {
-            keys: scale(keys, space, sampled).clamp(least, most),
-            bytes: if sampled == 0 { space } else { scale(bytes, space, sampled) },
-        }
+        let bytes = if sampled == 0 { space } else { scale(bytes, space, sampled) };
+        (scale(keys, space, sampled).clamp(least, most), bytes)
+    }
+
+    /// The compressed size of each replica's records.
+    ///
+    /// A replica that was counted has its count, plus its share of the growth since then. The others have their tables,
+    /// and share the memtables and the blobs that no count has found.
+    fn live_bytes(&self, replicas: &[CountedReplica], usage: &Usage) -> Vec<u64> {
+        let now = usage.shared;
+        let partial = self.counting.as_ref().map(|(it, count)| (it.partition, count.tally));
+        let ratio = match partial {
+            Some((_, tally)) if tally.bytes > self.sample.0.bytes => tally,
+            Some(_) | None => self.sample.0,
+        };
+        let flushed = |memory: u64| match ratio.stored {
+            0 => memory,
+            stored => scale(memory, stored, ratio.bytes).min(memory),
+        };
+        let found: u64 = self.counts.values().map(|it| it.tally.in_blobs).sum();
+        // The keys of large values can take less than a block, which RocksDB reports as no space.
+        let weight = |tables: u64| tables + 1;
+        let uncounted = replicas.iter().zip(&usage.tables);
+        let uncounted = uncounted.filter(|(it, _)| !self.counts.contains_key(&it.partition));
+        let weights: u64 = uncounted.map(|(_, tables)| weight(*tables)).sum();
+        let estimate = |(replica, &tables): (&CountedReplica, &u64)| {
+            let version = replica.version.get();
+            let Some(then) = self.counts.get(&replica.partition) else {
+                let blobs = scale(now.blobs.saturating_sub(found), weight(tables), weights);
+                let memory = scale(flushed(now.memory), version, now.writes);
+                let seen = partial.filter(|(partition, _)| *partition == replica.partition);
+                return (tables + blobs + memory).max(seen.map_or(0, |(_, tally)| tally.stored));
+            };
+            let writes = version.abs_diff(then.replica.version.get());
+            if writes == 0 {
+                return then.tally.stored;
+            }
+            let all_writes = now.writes.saturating_sub(then.shared.writes).max(writes);
+            let share = |it: Shared| scale(it.blobs + flushed(it.memory), writes, all_writes);
+            let growth = (tables + share(now)).saturating_sub(then.tables + share(then.shared));
+            then.tally.stored + growth
+        };
+        let live: Vec<u64> = replicas.iter().zip(&usage.tables).map(estimate).collect();
+        // An unusual sample or a deletion must not make the live data larger than all data.
+        let total = usage.tables.iter().sum::<u64>() + now.blobs + now.memory;
+        let estimated = live.iter().sum::<u64>().max(total);
+        live.into_iter().map(|bytes| scale(bytes, total, estimated)).collect()
     }
 }
 
-fn place_of(replicas: &[CountedReplica], wanted: &CountedReplica) -> Option<usize> {
-    let place = replicas.binary_search_by_key(&wanted.partition, |it| it.partition).ok()?;
-    (replicas[place].generation == wanted.generation).then_some(place)
-}
-
-/// Adds the records of a range to a tally. Returns the key at which it stopped because the time was up.
-fn walk(
-    database: &Database,
-    range: KeyRange,
-    tally: &mut Tally,
-    until: Instant,
-) -> Result<Option<Vec<u8>>, rocksdb::Error> {
-    let mut options = look_options(range);
-    // For a long run of tombstones, in which the loop does not get to look at the clock.
-    set_deadline(&mut options, until + CALL_MAX);
-    let mut iterator =
-        database.inner.db.raw_iterator_cf_opt(database.family(Family::Data), options);
-    iterator.seek_to_first();
-    while let Some((key, record)) = iterator.item() {
-        if Instant::now() >= until {
-            return Ok(Some(key.to_vec()));
-        }
-        tally.keys += 1;
-        tally.bytes += (key.len() - DATA_PREFIX_BYTES + record.len()) as u64;
-        iterator.next();
-    }
-    iterator.status().map(|()| None)
+fn index_of(replicas: &[CountedReplica], wanted: &CountedReplica) -> Option<usize> {
+    let index = replicas.binary_search_by_key(&wanted.partition, |it| it.partition).ok()?;
+    (replicas[index].generation == wanted.generation).then_some(index)
 }
 
 /// `value * part / whole`; 0 if there is no whole.

@@ -25,7 +25,7 @@ use super::read_point::{ReadPoint, Readers};
 use super::snapshot::{self, Ingestions};
 use super::sweep::Deleted;
 use super::synced;
-use super::trash::{self, Trash};
+use super::trash::Trash;
 use super::wal;
 
 /// Handle to the node's store. Clones share one store, which closes with the last of them.
@@ -102,7 +102,8 @@ impl Database {
         }
         let known_damage = damage::known(path);
         let write_rate = WriteRate::new(settings.compaction_bytes_per_second);
-        let db = open_engine(&directory, &settings, &write_rate, known_damage.is_empty())?;
+        let trash = Trash::new();
+        let db = open_engine(&directory, &settings, &write_rate, &trash, known_damage.is_empty())?;
         let identity = match identity::load(&db).map_err(bad_value)? {
             Some(identity) => identity,
             None if directory.fresh => {
@@ -115,11 +116,6 @@ impl Database {
         // Earlier releases wrote the snapshots that they offered to files.
         snapshot::discard(&path.join("snapshots")).map_err(|source| OpenError::Io {
             what: "removing unused snapshots in data directory",
-            path: path.to_owned(),
-            source,
-        })?;
-        let trash = Trash::spawn(directory.store()).map_err(|source| OpenError::Io {
-            what: "starting the thread that deletes files of data directory",
             path: path.to_owned(),
             source,
         })?;
@@ -249,14 +245,15 @@ fn open_engine(
     directory: &Directory,
     settings: &StorageSettings,
     write_rate: &WriteRate,
+    trash: &Trash,
     compacts: bool,
 ) -> Result<DB, OpenError> {
     let (path, store) = (&directory.path, directory.store());
     let io = |source| OpenError::Io { what: "opening data directory", path: path.clone(), source };
     let level = directory.level();
-    let open = |write_rate: &WriteRate, compacts| {
+    let open = |write_rate: &WriteRate, trash: &Trash, compacts| {
         let mut options = options::database(settings, directory.fresh)?;
-        trash::postpone_deletions(&mut options)?;
+        trash.govern(&mut options);
         write_rate.govern(&mut options);
         DB::open_cf_descriptors(&options, &store, options::families(settings, compacts, level)?)
     };
@@ -287,9 +284,9 @@ fn open_engine(
     }
     if settings.compaction_bytes_per_second > 0 && !directory.fresh {
         // Opening flushes what the write-ahead log holds, which the limit would stretch to minutes.
-        drop(open(&WriteRate::new(0), false).map_err(refusal)?);
+        drop(open(&WriteRate::new(0), &Trash::new(), false).map_err(refusal)?);
     }
-    open(write_rate, compacts).map_err(refusal)
+    open(write_rate, trash, compacts).map_err(refusal)
 }
 
 impl std::fmt::Debug for Database {

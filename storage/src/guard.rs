@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use kvcore::flow::log_space::DiskHeadroom;
 use kvcore::message::DiskRoom;
 
 /// Room on a file system.
@@ -56,6 +57,18 @@ impl DiskGuard {
         let room = self.judge(available.saturating_sub(unflushed));
         self.room.store(room as u8, Ordering::Relaxed);
         Ok(room)
+    }
+
+    /// The free space that would be left above the reserve after a flush of `unflushed` bytes.
+    ///
+    /// # Errors
+    /// The file system's.
+    pub fn headroom(&self, unflushed: u64) -> io::Result<DiskHeadroom> {
+        let free = self.space()?.available.saturating_sub(unflushed);
+        // A disk that is low needs all of its free space to recover.
+        let is_low = self.room() != DiskRoom::Enough;
+        let spare_bytes = if is_low { 0 } else { free.saturating_sub(self.reserve) };
+        Ok(DiskHeadroom { spare_bytes, reserve_bytes: self.reserve })
     }
 
     /// A disk has room again only with a quarter of the reserve to spare: compactions and logs that come and go must

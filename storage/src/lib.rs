@@ -47,7 +47,7 @@ mod wal;
 mod warm;
 
 pub use census::{CountedReplica, ReplicaSize};
-pub use compaction::{CompactionProgress, Compactor};
+pub use compaction::{CompactionProgress, Compactor, LogCompactor};
 pub use data::CacheAnswer;
 pub use database::Database;
 pub use error::chain;

@@ -66,8 +66,10 @@ const FILE_BYTES: u64 = 32 << 20;
 
 /// Size of the level that level 0 is compacted into.
 pub(super) const BASE_LEVEL_BYTES: u64 = 8 * FILE_BYTES;
+/// Below level 0, a compaction of a range proceeds in steps of this size. A step needs free space for its output.
+pub(super) const COMPACTION_BYTES_MAX: u64 = 8 * FILE_BYTES;
 /// Records of at least this size go to blob files, which ordinary compactions do not rewrite.
-const BLOB_BYTES_MIN: u64 = 4 << 10;
+pub(super) const BLOB_BYTES_MIN: u64 = 4 << 10;
 
 /// A read of the log sorts the range deletions in its memtable if there is a new one, and each truncation adds one.
 const LOG_MEMTABLE_BYTES_MAX: usize = 128 << 20;
@@ -239,6 +241,7 @@ fn common(table: &BlockBasedOptions) -> Options {
     options.set_block_based_table_factory(table);
     options.set_target_file_size_base(FILE_BYTES);
     options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES);
+    options.set_max_compaction_bytes(COMPACTION_BYTES_MAX);
     // Keeps the waste of obsolete versions near a tenth of the live data.
     options.set_level_compaction_dynamic_level_bytes(true);
     options.set_level_zero_file_num_compaction_trigger(4);

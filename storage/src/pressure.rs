@@ -6,10 +6,13 @@ use super::database::Database;
 use super::keys::Family;
 use super::options::{LEVEL0_SLOWDOWN, MEMTABLES_MAX, PENDING_COMPACTION_SLOWDOWN};
 
-/// Memtables may always take this much: a few of the largest values have to fit.
-const MEMTABLE_BYTES_MIN: u64 = 128 << 20;
+/// Small memtables may take half as much again before writes slow down, within these bounds. The largest value has to
+/// fit twice: as a log entry and as a record.
+const BACKLOG_BYTES: (u64, u64) = (48 << 20, 128 << 20);
 /// The compaction debt at which writes are rejected is the size of the live data, but at least this.
 const PENDING_BYTES_MIN: u64 = 4 << 30;
+/// Blob garbage that slows no writes on any disk, beside a tenth of the data.
+const GARBAGE_BYTES_MIN: u64 = 64 << 20;
 
 impl Database {
     /// The limit that the store is closest to. Cheap enough for several times a second.
@@ -23,7 +26,8 @@ impl Database {
         }
         let most = |name| Family::ALL.into_iter().map(|it| self.property(it, name)).max();
         // Five eighths of the memory may be in use with no flush behind. Writes are rejected at twice that.
-        let memory = MEMTABLE_BYTES_MIN.max(self.settings().memtable_bytes as u64);
+        let configured = self.settings().memtable_bytes as u64;
+        let memory = (configured / 2 * 3).clamp(BACKLOG_BYTES.0, BACKLOG_BYTES.1).max(configured);
         let waiting = self.unflushed_bytes().saturating_sub(memory / 8 * 5);
         let immutable = most("rocksdb.num-immutable-mem-table").unwrap_or(0);
         let memtables = Pressure::of(Limit::Memtables, waiting, memory / 8 * 5).max(Pressure::of(
@@ -37,7 +41,18 @@ impl Database {
         }
         let level0 = most("rocksdb.num-files-at-level0").unwrap_or(0);
         let level0 = Pressure::of(Limit::Level0, level0, LEVEL0_SLOWDOWN as u64 / 2);
-        memtables.max(level0).max(self.compaction_debt())
+        memtables.max(level0).max(self.compaction_debt()).max(self.garbage_pressure())
+    }
+
+    /// Slows overwrites that outrun blob garbage collection, before their garbage takes the disk's last free space.
+    fn garbage_pressure(&self) -> Pressure {
+        let (blobs, headroom) = (self.blob_bytes(), self.headroom());
+        if !self.is_short_of_space() || headroom == 0 {
+            return Pressure::default();
+        }
+        let tolerated = (blobs.total + self.all_table_bytes(Family::Data)) / 10 + GARBAGE_BYTES_MIN;
+        let excess = blobs.garbage.saturating_sub(tolerated);
+        Pressure::of(Limit::PendingCompaction, excess, excess + headroom)
     }
 
     fn compaction_debt(&self) -> Pressure {

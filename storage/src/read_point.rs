@@ -111,14 +111,19 @@ impl ReadPoint {
 
     /// The partitions that have a replica here, each with its current generation, as far as they can be read.
     pub(super) fn generations(&self) -> Vec<(PartitionId, Generation)> {
+        let records = self.replica_records().into_iter();
+        records.filter_map(|(group, it)| Some((group.partition()?, it.generation))).collect()
+    }
+
+    /// The records of all replicas, as far as they can be read.
+    pub(super) fn replica_records(&self) -> Vec<(GroupId, ReplicaRecord)> {
         let mut found = Vec::new();
         let mut replicas = self.scan(Family::Meta, keys::replicas());
         while let Some((key, value)) = replicas.item() {
             if let Some(MetaKey::Replica(group)) = keys::parse_meta(key)
-                && let Some(partition) = group.partition()
-                && let Ok(ReplicaRecord { generation, .. }) = codec::decode(key, value)
+                && let Ok(record) = codec::decode::<ReplicaRecord>(key, value)
             {
-                found.push((partition, generation));
+                found.push((group, record));
             }
             replicas.next();
         }
@@ -213,13 +218,18 @@ pub(super) fn look_options(range: KeyRange) -> ReadOptions {
 }
 
 /// Makes a read fail with a timeout if it needs the disk after `deadline`.
-#[expect(unsafe_code, reason = "the standard library reads the wall clock by another call")]
 pub(super) fn set_deadline(options: &mut ReadOptions, deadline: Instant) {
+    options.set_deadline(deadline_micros(deadline));
+}
+
+/// A deadline as RocksDB takes it.
+#[expect(unsafe_code, reason = "the standard library reads the wall clock by another call")]
+pub(super) fn deadline_micros(deadline: Instant) -> u64 {
     // RocksDB compares with this call. Where a preloaded library shifts time, another may give another time.
     let mut now = libc::timeval { tv_sec: 0, tv_usec: 0 };
     // SAFETY: the pointer is valid during the call, and the time zone may be null.
     unsafe { libc::gettimeofday(&raw mut now, std::ptr::null_mut()) };
     let now = i128::from(now.tv_sec) * 1_000_000 + i128::from(now.tv_usec);
     let left = deadline.saturating_duration_since(Instant::now()).as_micros();
-    options.set_deadline(u64::try_from(now.saturating_add_unsigned(left)).unwrap_or(u64::MAX));
+    u64::try_from(now.saturating_add_unsigned(left)).unwrap_or(u64::MAX)
 }

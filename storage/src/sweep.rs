@@ -12,8 +12,8 @@ use super::keys::{self, Family, KeyRange};
 use super::read_point::{Mark, look_options};
 use super::snapshot;
 
-/// What is left of a deleted range and not worth a compaction of its own: it goes with the next
-/// ordinary one.
+/// What is left of a deleted range and not worth a compaction of its own. The compactor's survey finds such leftovers
+/// once they add up, and also the ranges that a restart has made the node forget.
 const LEFTOVER_BYTES_MAX: u64 = 1 << 20;
 /// Deleted ranges are compacted as one if no more than this lies between them: the size of a table file.
 const GAP_BYTES_MAX: u64 = 32 << 20;
@@ -89,7 +89,7 @@ impl Database {
             // Little is left there, in the files of level 0.
             self.inner.db.compact_range_cf(handle, None::<&[u8]>, None::<&[u8]>);
         }
-        self.inner.trash.empty(TRASH_PATIENCE);
+        self.inner.trash.empty(&self.inner.directory.store(), TRASH_PATIENCE);
     }
 
     pub(super) fn is_read(&self) -> bool {
@@ -161,7 +161,7 @@ impl Database {
     }
 
     /// Whether there is a record, or damage where the first one should be.
-    fn has_records(&self, range: &KeyRange) -> bool {
+    pub(super) fn has_records(&self, range: &KeyRange) -> bool {
         let options = look_options(range.clone());
         let mut iterator = self.inner.db.raw_iterator_cf_opt(self.family(Family::Data), options);
         iterator.seek_to_first();
@@ -198,6 +198,7 @@ impl Database {
             .db
             .write_opt(batch, &self.inner.write)
             .map_err(StorageError::engine("deleting a generation"))?;
+        self.note_range_deleted();
         Ok(!is_seen)
     }
 }

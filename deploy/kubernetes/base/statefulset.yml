@@ -49,6 +49,8 @@ spec:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
             - { name: ZONE, valueFrom: { fieldRef: { fieldPath: "metadata.labels['ringkv.example/zone']" } } }
+            # The pod has no CPU limit, so the node would size itself for all CPUs of the host. Rounded up.
+            - { name: KVNODE_CPUS, valueFrom: { resourceFieldRef: { resource: requests.cpu, divisor: "1" } } }
           ports:
             - { name: client, containerPort: 7400 }
             - { name: peer, containerPort: 7401 }
@@ -70,7 +72,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 2
-          # The node sizes its caches from the memory limit.
+          # The node sizes its caches from the memory limit, and its threads from the CPU request.
           resources:
             requests: { cpu: "1", memory: 2Gi }
             limits: { memory: 2Gi }

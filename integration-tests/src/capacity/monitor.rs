@@ -1,11 +1,10 @@
 //! Watches the nodes' processes during a run: their memory, and that none exits.
 
-use std::fs;
 use std::time::{Duration, Instant};
 
 use super::cgroup::Cgroups;
-use super::meter::Meter;
 use crate::cluster::{Cluster, Node};
+use crate::outage::peak_resident_bytes;
 use crate::wait::hold;
 
 const POLL: Duration = Duration::from_millis(500);
@@ -26,7 +25,7 @@ impl<'a> Monitor<'a> {
     }
 
     /// Samples memory and prints progress. Returns only if a node exits unexpectedly.
-    pub async fn watch(&mut self, meter: &Meter) -> anyhow::Error {
+    pub async fn watch(&mut self, progress: impl Fn() -> Option<String>) -> anyhow::Error {
         let mut reported = Instant::now();
         loop {
             hold(POLL).await;
@@ -34,10 +33,10 @@ impl<'a> Monitor<'a> {
                 if let Err(exited) = node.check_running() {
                     return exited;
                 }
-                *peak = peak_mebibytes(node).unwrap_or(0).max(*peak);
+                *peak = (peak_resident_bytes(node).unwrap_or(0) >> 20).max(*peak);
             }
             if reported.elapsed() >= PROGRESS
-                && let Some(progress) = meter.progress()
+                && let Some(progress) = progress()
             {
                 let resident =
                     self.nodes.iter().map(|node| node.resident_bytes().unwrap_or(0) >> 20);
@@ -56,11 +55,4 @@ impl<'a> Monitor<'a> {
             println!("{name}: peak resident memory {peak} MiB, OOM kills {kills}");
         }
     }
-}
-
-/// The kernel's high-water mark, which includes peaks between two samples.
-fn peak_mebibytes(node: &Node) -> Option<u64> {
-    let status = fs::read_to_string(format!("/proc/{}/status", node.pid()?)).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
-    Some(line.split_whitespace().next()?.parse::<u64>().ok()? >> 10)
 }

@@ -4,6 +4,7 @@
 
 use kvcore::cluster::{ClusterCommand, Continuation, PlanProposal};
 use kvcore::group::Role;
+use kvcore::identity::Fence;
 use kvcore::message::PeerMessage;
 use kvcore::{Event, GroupId, Level};
 use migration::PlanKind;
@@ -408,10 +409,17 @@ impl Operator {
             Some(fence) if notes.decisions.keep(&fence, &mut notes.lineage, now_ms) => {
                 named.clear()
             }
-            Some(fence) => assert!(
-                notes.decisions.discard(&fence),
-                "a fence can be lifted one way or the other"
-            ),
+            Some(fence) => {
+                assert!(
+                    notes.decisions.discard(&fence),
+                    "a fence can be lifted one way or the other"
+                );
+                if let Fence::LeftOut { partitions, .. } = &fence {
+                    named.retain(|(group, _)| {
+                        group.partition().is_some_and(|it| partitions.contains(&it))
+                    });
+                }
+            }
             None => {
                 named.retain(|(_, record)| record.is_set_aside);
                 named.iter().for_each(|(group, _)| {

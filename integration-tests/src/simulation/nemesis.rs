@@ -1,5 +1,6 @@
 //! The nemesis: what goes wrong, and when. Deeds end by themselves after a while.
 
+use kvcore::flow::log_space::DiskHeadroom;
 use kvcore::flow::{Limit, Pressure};
 use kvcore::group::{GroupSummary, Role};
 use kvcore::message::DiskRoom;
@@ -197,6 +198,11 @@ impl World {
         let incarnation = self.nodes[node].incarnation;
         let event = Event::DiskRoom(DiskRoom::Enough);
         self.after(length, Happening::Tell { node, incarnation, event });
+        let headroom = |spare_bytes| {
+            Event::DiskHeadroom(DiskHeadroom { spare_bytes, reserve_bytes: 256 << 10 })
+        };
+        self.tell(node, headroom(0));
+        self.after(length, Happening::Tell { node, incarnation, event: headroom(u64::MAX) });
     }
 
     /// Damages the records of a partition on one node, if those of all others are good.

@@ -7,7 +7,8 @@
 use std::sync::Arc;
 
 use kvcore::cluster::{
-    ClusterCommand, ClusterState, PlanProposal, SettingsChange, is_repair, rollback_order,
+    ClusterCommand, ClusterState, CommandId, PlanProposal, SettingsChange, is_repair,
+    rollback_order,
 };
 use kvcore::decisions::maintenance;
 use kvcore::partition::Command;
@@ -15,7 +16,7 @@ use kvcore::{Event, GroupId, Level};
 use placement::{Change, NodeId, NodeSpec, NodeState, RingPlan, Weight};
 
 use super::fixtures::registration;
-use super::profile::MILLIS;
+use super::profile::{MILLIS, SECONDS};
 use super::world::{Asker, Happening, World};
 
 /// What the operator waits for an answer to.
@@ -149,10 +150,37 @@ impl World {
     }
 
     fn errand(&mut self, leader: usize, errand: Errand, command: ClusterCommand) -> u64 {
+        let command = self.duplicate_sometimes(leader, command);
         self.ask(leader, GroupId::CLUSTER, Asker::Operator(errand), |reply| Event::Cluster {
             command,
             reply,
         })
+    }
+
+    /// Gives some commands an ID, and schedules a late duplicate. Only commands that could undo a later one are chosen.
+    fn duplicate_sometimes(&mut self, leader: usize, command: ClusterCommand) -> ClusterCommand {
+        let can_undo = matches!(
+            command,
+            ClusterCommand::Stage(_)
+                | ClusterCommand::ClearDraft
+                | ClusterCommand::Pause { .. }
+                | ClusterCommand::Configure(_)
+        );
+        let view = self.view_of(leader).filter(|it| it.level >= Level::FAILURE_ISOLATION);
+        let Some(view) = view.filter(|_| can_undo && !self.clearing && self.rng.chance(250)) else {
+            return command;
+        };
+        let command = command.once(CommandId(self.rng.draw()), view.revision);
+        let delay = self.rng.within(&(0..3 * SECONDS));
+        self.after(delay, Happening::DuplicateCommand(command.clone()));
+        command
+    }
+
+    /// A duplicate of a command reaches the current leader of group 0.
+    pub(super) fn duplicate_arrives(&mut self, command: ClusterCommand) {
+        if let Some((leader, _)) = self.group0_leader().filter(|_| !self.clearing) {
+            self.order(leader, command);
+        }
     }
 
     /// Nodes that run and that the directory does not know ask to be entered.

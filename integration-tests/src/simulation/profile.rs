@@ -441,6 +441,8 @@ pub fn small_limits() -> Settings {
         log_cache_bytes: 2 << 10,
         log_truncate_bytes: 6 << 10,
         log_retain_bytes_max: 20 << 10,
+        log_memory_bytes: 64 << 10,
+        catch_up_bytes_max: 32 << 10,
         append_bytes_max: 4 << 10,
         entry_bytes_max: 1 << 10,
         turn_bytes_max: 1 << 10,

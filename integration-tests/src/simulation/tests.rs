@@ -5,6 +5,7 @@ mod copies;
 mod disks;
 mod faults;
 mod histories;
+mod isolation;
 mod leadership;
 mod membership;
 mod recovery;

@@ -219,7 +219,7 @@ impl World {
             Effect::LeaderChanged { .. } | Effect::Warm { .. } => {}
             Effect::ViewChanged(_) => self.counters.views_changed += 1,
             Effect::DataReplaced { group: _ } => self.counters.damage_mended += 1,
-            Effect::DifferenceOver { group: _ } => {}
+            Effect::DifferenceOver { group: _ } | Effect::Applied { partition: _ } => {}
             Effect::Fenced(fence) => self.fence(number, fence)?,
             Effect::SetAside { .. } if self.histories.is_some() => {
                 self.counters.replicas_set_aside += 1

@@ -8,7 +8,7 @@ use std::hash::Hasher;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvcore::cluster::ClusterState;
+use kvcore::cluster::{ClusterCommand, ClusterState};
 use kvcore::group::{GroupSummary, Role};
 use kvcore::read_gate::ReadTicket;
 use kvcore::{
@@ -84,6 +84,8 @@ pub(crate) enum Happening {
     PowerFails { node: usize, downtime: u64 },
     /// The nemesis acts.
     Nemesis,
+    /// A late duplicate of an operator's command arrives.
+    DuplicateCommand(ClusterCommand),
     /// The operator acts.
     Operator,
 }
@@ -397,6 +399,7 @@ impl World {
             Happening::Cut { from, to, until } => self.network.cut(from, to, until),
             Happening::PowerFails { node, downtime } => self.power_fails(node, downtime),
             Happening::Nemesis => self.nemesis(),
+            Happening::DuplicateCommand(command) => self.duplicate_arrives(command),
             Happening::Operator => self.operator_acts(),
         }
         Ok(())
@@ -435,6 +438,7 @@ impl World {
             | Happening::Cut { .. }
             | Happening::PowerFails { .. }
             | Happening::Nemesis
+            | Happening::DuplicateCommand(_)
             | Happening::Operator => return Some(happening),
         };
         match &mut self.nodes[node].backlog {

@@ -86,7 +86,7 @@ async fn keys_stay_linearizable_for_clients_of_redis_and_http_together() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replies_that_nobody_reads_keep_to_the_memory_for_answers() -> anyhow::Result<()> {
+async fn clients_that_read_no_replies_lose_their_memory_to_others() -> anyhow::Result<()> {
     let port = ports::reserve()?;
     let arguments = ["--redis-addr", &port.address(), "--answers-bytes-max", "32MiB"];
     let arguments = arguments.map(str::to_owned).to_vec();
@@ -101,11 +101,17 @@ async fn replies_that_nobody_reads_keep_to_the_memory_for_answers() -> anyhow::R
         stalled.push(redis);
     }
     let mut redis = Redis::connect(&port.address()).await?;
-    for line in [&all, "GET large", "GETDEL large"] {
-        ensure!(redis.ask(line).await?.starts_with("-LOADING"), "{line} was served");
-    }
     ensure!(redis.ask("INCR small").await? == ":1" && redis.ask("GET small").await? == "1");
-    drop(stalled);
+    ensure!(redis.ask("GET large").await?.len() == 1 << 20, "the large value was not served");
+    let mut cut_off = 0;
+    for redis in &mut stalled {
+        let mut is_whole = true;
+        for _ in 0..16 {
+            is_whole = is_whole && redis.reply().await.is_ok();
+        }
+        cut_off += usize::from(!is_whole);
+    }
+    ensure!(cut_off > 0, "the response buffer has exceeded its limit");
     ensure!(http(&cluster, &Request::get("/v1/kv/large")).await?.body.len() == 1 << 20);
     cluster.finish()
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, find_program, ports};
+use integration_tests::plans::kvctl_ok;
 
 fn run(arguments: &[&str], environment: &[(&str, &str)]) -> anyhow::Result<Output> {
     let output = Command::new(find_program("kvnode", "KVNODE")?)
@@ -106,6 +107,34 @@ async fn a_start_logs_the_resources_and_the_sizes() -> anyhow::Result<()> {
     ] {
         ensure!(log.contains(part), "{part:?} is missing: {log}");
     }
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_sizes_that_lack_their_unit_warns_serves_and_stops() -> anyhow::Result<()> {
+    let settings = ["compaction_bytes_per_second", "memtable_bytes", "wal_bytes_max"];
+    let arguments = settings.map(|name| format!("--{}=40", name.replace('_', "-"))).into();
+    let options = ClusterOptions { nodes: 1, zones: 1, arguments, ..Default::default() };
+    let cluster = Cluster::start(options).await?;
+    let log = cluster.node(0).log();
+    for name in settings {
+        let is_warning = |line: &str| line.contains(name) && line.contains("40MiB");
+        ensure!(log.lines().any(is_warning), "no warning about {name}: {log}");
+    }
+    kvctl_ok(&cluster, &["put", "key", "value"]).await?;
+    let (took, status) = cluster.node(0).terminate(Duration::from_secs(10)).await?;
+    ensure!(status.success(), "it ended with {status:?} after {took:?}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn threads_follow_the_cpu_request() -> anyhow::Result<()> {
+    let arguments = ["--cpus=9", "--nodes-per-machine=1", "--memory-bytes=1GiB"];
+    let arguments = arguments.map(str::to_owned).into();
+    let options = ClusterOptions { nodes: 1, zones: 1, arguments, ..Default::default() };
+    let cluster = Cluster::start_unfounded(options).await?;
+    let log = cluster.node(0).log();
+    ensure!(log.contains("background_jobs=4 shards=2 worker_threads=9 malloc_arenas=1"), "{log}");
     cluster.finish()
 }
 

@@ -484,6 +484,25 @@ async fn keys_that_no_node_takes_are_refused_before_sending() {
     assert_eq!(cluster.calls(), 0);
 }
 
+#[tokio::test]
+async fn a_rollback_is_not_ruled_out_while_the_token_is_unchecked() {
+    let cluster = MockCluster::start().await;
+    let client = cluster.client().await;
+    for node in &cluster.nodes {
+        node.reply(|_, _| {
+            let response = Response::builder().header(crate::watch::KV_TOKEN_UNCHECKED, "true");
+            Reply::Answer(response.body(Bytes::new()).expect("a valid response"))
+        });
+    }
+    let error = client.is_rolled_back(Bytes::new(), "token").await.expect_err("it is unknown");
+    assert!(matches!(error, ClientError::Unreachable { .. }), "{error}");
+
+    for node in &cluster.nodes {
+        node.reply(|_, _| Reply::Answer(Response::new(Bytes::new())));
+    }
+    assert!(!client.is_rolled_back(Bytes::new(), "token").await.expect("it is checked"));
+}
+
 #[test]
 fn endpoints_are_host_and_port() {
     let table = [

@@ -20,7 +20,7 @@ use super::{Client, ClientError, ListedKey, ScanOptions};
 use crate::history::History;
 use crate::paths::encode_key64;
 use crate::problem::{Problem, ProblemCode, Retry};
-use crate::watch::{EventKind, KeyChange, Progress, WATCH_PATH, with_anchor};
+use crate::watch::{EventKind, KV_TOKEN_UNCHECKED, KeyChange, Progress, WATCH_PATH, with_anchor};
 
 /// A node says something at least every ten seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(25);
@@ -91,13 +91,15 @@ struct Watcher {
     client: Client,
     options: WatchOptions,
     events: Option<Events>,
-    /// The newest version that was told of each partition since the last token: after an interruption, events may come
-    /// again.
+    /// The newest version seen in each partition. After an interruption events come again, even after a token if their
+    /// partition was unavailable.
     told: HashMap<u32, u64>,
-    /// The anchor of the last of those events.
+    /// The anchor of the last event since the last token.
     anchor: Option<Arc<str>>,
     /// Whether a node has ever answered: from then on, no outage ends the watch.
     has_begun: bool,
+    /// Whether to retry until a node has checked the token in all partitions.
+    needs_checked_token: bool,
     pause: Duration,
     avoided: Vec<Arc<str>>,
     /// What is still to be listed.
@@ -144,10 +146,11 @@ impl Client {
     /// is restored from disk snapshots. The token must come from a watch of `prefix`.
     ///
     /// # Errors
-    /// A node rejected the token, or no node responded.
+    /// A node rejected the token, no node responded, or a partition that may have lost writes is unavailable.
     pub async fn is_rolled_back(&self, prefix: Bytes, token: &str) -> Result<bool, ClientError> {
         let options = WatchOptions { prefix, from: Some(token.to_owned()), ..Default::default() };
-        let opened = Watcher::new(self, options).connect().await?;
+        let mut watcher = Watcher { needs_checked_token: true, ..Watcher::new(self, options) };
+        let opened = watcher.connect().await?;
         Ok(matches!(opened, Opened::TooOld { rolled_back: true, .. }))
     }
 }
@@ -161,6 +164,7 @@ impl Watcher {
             told: HashMap::new(),
             anchor: None,
             has_begun: false,
+            needs_checked_token: false,
             pause: client.shared.options.backoff_min,
             avoided: Vec::new(),
             listing: None,
@@ -252,7 +256,6 @@ impl Watcher {
         let kind = EventKind::parse(&event.name)?;
         if kind == EventKind::Progress {
             let Progress { token } = serde_json::from_str(&event.data).ok()?;
-            self.told.clear();
             self.anchor = None;
             self.options.from = Some(token.clone());
             return Some(Watched::Token(token));
@@ -325,6 +328,9 @@ impl Watcher {
                 History::of_response(&head.headers).map(|it| History::new(it.cluster, None));
             self.client.pinned = self.client.pinned.or(cluster);
         }
+        if self.needs_checked_token && head.headers.contains_key(KV_TOKEN_UNCHECKED) {
+            return Ok(Err("cannot check the resume token: a partition is unavailable".to_owned()));
+        }
         if head.status == StatusCode::OK {
             return Ok(Ok(Opened::Events(Events {
                 body,
@@ -368,10 +374,12 @@ struct Event {
 impl Events {
     /// The next event; none once the node has ended the answer.
     async fn next(&mut self) -> Option<Event> {
+        let mut from = 0;
         loop {
-            if let Some(event) = take_event(&mut self.buffer) {
+            if let Some(event) = take_event(&mut self.buffer, from) {
                 return Some(event);
             }
+            from = self.buffer.len().saturating_sub(1);
             if self.buffer.len() > EVENT_BYTES_MAX {
                 return None;
             }
@@ -383,10 +391,10 @@ impl Events {
     }
 }
 
-/// Takes the first event that is there in whole.
-fn take_event(buffer: &mut BytesMut) -> Option<Event> {
+/// Takes the first event that is there in whole. Searches for its end at or after `from`.
+fn take_event(buffer: &mut BytesMut, from: usize) -> Option<Event> {
     const END: &[u8] = b"\n\n";
-    let length = buffer.windows(END.len()).position(|end| end == END)? + END.len();
+    let length = from + buffer[from..].windows(END.len()).position(|end| end == END)? + END.len();
     let text = buffer.split_to(length);
     let mut event = Event::default();
     for line in String::from_utf8_lossy(&text).lines() {
@@ -406,11 +414,14 @@ mod tests {
     #[test]
     fn an_event_is_taken_once_all_of_it_is_there() {
         let mut buffer = BytesMut::from("id: t\nevent: progress\ndata: {}\n\nevent: put\nda");
-        let event = take_event(&mut buffer);
+        let event = take_event(&mut buffer, 0);
         assert_eq!(event, Some(Event { name: "progress".into(), data: "{}".into() }));
-        assert_eq!(take_event(&mut buffer), None);
+        assert_eq!(take_event(&mut buffer, 0), None);
         buffer.extend_from_slice(b"ta: 1\n\n");
-        assert_eq!(take_event(&mut buffer), Some(Event { name: "put".into(), data: "1".into() }));
+        assert_eq!(
+            take_event(&mut buffer, 12),
+            Some(Event { name: "put".into(), data: "1".into() })
+        );
         assert!(buffer.is_empty());
     }
 }

@@ -6,6 +6,7 @@ use placement::NodeId;
 
 use super::command::{ClusterCommand, ClusterOutcome, ClusterRefusal};
 use super::names;
+use super::once::OnceCommand;
 use super::plans;
 use super::rate_limits;
 use super::recovery;
@@ -27,7 +28,8 @@ pub fn apply(
     command: ClusterCommand,
 ) -> ClusterOutcome {
     let directory_before = state.directory_revision;
-    let (outcome, plans_changed) = match command {
+    let (outcome, has_changed) = match command {
+        ClusterCommand::Once(once) => apply_once(state, revision, *once),
         ClusterCommand::Register(registration) => (register(state, registration), false),
         ClusterCommand::SetHealth(changes) => {
             for (node, health) in changes {
@@ -54,10 +56,25 @@ pub fn apply(
             Err(refusal) => (ClusterOutcome::Refused(refusal), false),
         },
     };
-    if plans_changed || state.directory_revision != directory_before {
+    if has_changed || state.directory_revision != directory_before {
         state.revision = revision;
     }
     outcome
+}
+
+/// Applies the first attempt of a command, and records its outcome. A rejection is recorded too, because a late
+/// duplicate could succeed. Also returns whether the state has changed.
+fn apply_once(
+    state: &mut ClusterState,
+    revision: Revision,
+    once: OnceCommand,
+) -> (ClusterOutcome, bool) {
+    if let Some(outcome) = state.recent_outcomes.of(&once) {
+        return (outcome, false);
+    }
+    let outcome = apply(state, revision, once.command);
+    state.recent_outcomes.record(once.id, revision, outcome.clone());
+    (outcome, true)
 }
 
 /// The commands that either change draft, plans or settings, or are refused.
@@ -135,7 +152,8 @@ fn change_plans(
             state.overtaken_at = revision;
             Ok(ClusterOutcome::Done)
         }
-        ClusterCommand::Register(_)
+        ClusterCommand::Once(_)
+        | ClusterCommand::Register(_)
         | ClusterCommand::SetHealth(_)
         | ClusterCommand::Truncate { .. }
         | ClusterCommand::Advance { .. } => Ok(ClusterOutcome::Done),
@@ -158,6 +176,7 @@ fn keep_later_ring(state: &mut ClusterState, lost: ClusterState) {
         settings: state.settings.clone(),
         rate_limits: std::mem::take(&mut state.rate_limits),
         access_tokens: std::mem::take(&mut state.access_tokens),
+        recent_outcomes: std::mem::take(&mut state.recent_outcomes),
         ..lost
     };
 }

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::access_tokens::{AccessToken, AccessTokenId};
+use super::once::OnceCommand;
 use super::rate_limits::RateLimit;
 use super::recovery::RecoveryOrder;
 use super::settings::SettingsChange;
@@ -155,12 +156,15 @@ pub enum ClusterCommand {
     Overtake,
     /// Take the ring, the nodes and the plans from a lost history's view with a later ring. Nodes have acted on them.
     KeepLaterRing(Box<ClusterState>),
+    /// Apply a command, unless an earlier attempt with the same ID was applied.
+    Once(Box<OnceCommand>),
 }
 
 impl ClusterCommand {
     /// Takes the time from group 0's leader, in unix milliseconds: whoever gave the order may have a wrong clock.
     pub fn stamp(&mut self, now_ms: u64) {
         match self {
+            Self::Once(once) => once.command.stamp(now_ms),
             Self::Apply(proposal) => proposal.at_ms = now_ms,
             Self::Advance { at_ms, .. }
             | Self::Publish { at_ms, .. }
@@ -210,6 +214,7 @@ impl ClusterCommand {
             Self::Apply(proposal) if has_rezone(&proposal.changes) => Level::NINTH,
             Self::Apply(proposal) if proposal.kind == PlanKind::Repair => Level::SECOND,
             Self::Configure(change) => change.since(),
+            Self::Once(once) => once.command.since().max(Level::FAILURE_ISOLATION),
             Self::Register(_)
             | Self::SetHealth(_)
             | Self::Truncate { .. }
@@ -285,6 +290,8 @@ pub enum ClusterOutcome {
     Truncate(LogIndex),
     /// The plan was applied under this id.
     Planned(PlanId),
+    /// This attempt changed nothing. An earlier attempt may have been applied, too long ago to tell.
+    Unknown,
 }
 
 /// Why a command was refused.

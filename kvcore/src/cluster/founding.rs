@@ -10,6 +10,7 @@ use placement::{
 use thiserror::Error;
 
 use super::access_tokens::AccessTokens;
+use super::once::RecentOutcomes;
 use super::settings::ClusterSettings;
 use super::state::{ClusterState, EpochRecord, Health, NodeRecord, Registration};
 use super::voters::group0_nodes;
@@ -146,6 +147,7 @@ pub fn found(founding: &Founding) -> Result<ClusterState, FoundingError> {
         overtaken_at: Revision(0),
         rate_limits: BTreeMap::new(),
         access_tokens: AccessTokens::default(),
+        recent_outcomes: RecentOutcomes::default(),
     })
 }
 

@@ -22,6 +22,11 @@ use crate::level::Level;
 /// else group 0 decided, and nobody here heard of, is older, and names other replicas.
 const LEAP: u64 = 1 << 32;
 
+/// Where a revision or a replica ID continues after a recovery of group 0.
+fn leap(number: u64) -> u64 {
+    (number / LEAP + 1).saturating_mul(LEAP)
+}
+
 /// How often group 0 had gone on from one node at a revision.
 pub(super) fn era(revision: Revision) -> u64 {
     revision.get() / LEAP
@@ -43,6 +48,19 @@ pub struct Recovery {
     /// The history that it continues.
     #[serde(with = "Since::<8>")]
     pub origin: Option<RecoveryOrigin>,
+}
+
+impl Recovery {
+    /// Whether this recovery took away a replica's membership: it replaced the replica, or restarted group 0 from a state
+    /// that did not know the replica yet. Replicas that were created after the recovery are never dropped by it.
+    #[must_use]
+    pub fn drops(&self, partition: PartitionId, replica: ReplicaId) -> bool {
+        let is_unknown = |origin: &RecoveryOrigin| {
+            (origin.next_replica.get()..leap(origin.next_replica.get())).contains(&replica.get())
+        };
+        self.supersedes(partition, replica)
+            || (self.group0.is_some() && self.origin.as_ref().is_some_and(is_unknown))
+    }
 }
 
 /// What a recovery knew. Whatever lies beyond that is not its to destroy.
@@ -247,7 +265,6 @@ pub fn refounded(
     // The incarnation is random, and recovers from one revision once.
     let id = RecoveryId(xxh3_64_with_seed(&state.revision.get().to_le_bytes(), incarnation.id));
     let origin = (state.level >= Level::EIGHTH).then(|| state.origin(id, Some(incarnation)));
-    let leap = |number: u64| (number / LEAP + 1) * LEAP;
     let mut next = state.clone();
     next.revision = Revision(leap(state.revision.get()));
     next.next_replica = ReplicaId(leap(state.next_replica.get()));

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::access_tokens::AccessTokens;
+use super::once::RecentOutcomes;
 use super::rate_limits::RateLimits;
 use super::recovery::{Recovery, era};
 use super::settings::ClusterSettings;
@@ -127,6 +128,9 @@ pub struct ClusterState {
     /// The revision at which group 0 last overtook a view from a lost history; 0 if never.
     #[serde(with = "Since::<8>")]
     pub overtaken_at: Revision,
+    /// The outcomes of the last operator commands, so that a retry is not applied again.
+    #[serde(with = "Since::<14>")]
+    pub recent_outcomes: RecentOutcomes,
 }
 
 /// How a node left the cluster.

@@ -8,6 +8,8 @@
 //! * Otherwise the voter under the highest pressure sets the pace, so that none is left behind and every write that
 //!   was admitted commits in time.
 
+pub mod log_space;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -17,6 +19,7 @@ use std::time::Duration;
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
+use self::log_space::LogSpace;
 use crate::time::Time;
 
 /// Pressure, in thousandths of a limit, from which writes are slowed, and at which they are rejected.
@@ -181,6 +184,7 @@ pub(crate) fn pressure_of_group(own: Load, voters: &[Voter]) -> Pressure {
 pub(crate) struct Flow {
     /// The last word of the store.
     pub store: Pressure,
+    pub log_space: LogSpace,
     here: Load,
     measured: Time,
     strained_until: Time,

@@ -1,54 +1,197 @@
-//! Log entries that raft-rs wants and that are no longer in memory.
+//! Reads log entries from disk for followers that catch up, within byte credits.
+//!
+//! raft-rs limits the messages in flight for each follower, which does not bound a node with many partitions. So
+//! entries from disk hold a credit until the follower acknowledges them. Each peer has a limit, and so has the host.
+//! The partitions of a peer take turns, and an empty window admits an entry of any size.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
+use placement::NodeId;
 use raft::eraftpb::Entry;
+use raft::{INVALID_INDEX, ProgressState};
 
-use super::log::WantedEntries;
+use super::log::entry_bytes;
 use super::raft_group::RaftGroup;
 use super::turn::Turn;
 use crate::event::Effect;
-use crate::ids::LogIndex;
+use crate::ids::{GroupId, LogIndex, ReplicaId};
+use crate::time::Time;
 
-/// Followers that may wait for entries from one place; more than a group has.
-const FETCH_WAITERS_MAX: usize = 16;
+/// Reads in progress. Their size is unknown until they complete.
+const READS_MAX: usize = 4;
+/// One peer may hold this part of the credits.
+const PEER_ONE_IN: u64 = 4;
+/// A message takes at least this part of a peer's credits, which bounds the number of credits.
+const MESSAGE_ONE_IN: u64 = 256;
+/// A message that is not acknowledged within this time gives up its credit. Scaled.
+const CREDIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reads of the log that the shell has yet to complete.
+/// The log reads of a host's leaders.
 #[derive(Debug, Default)]
 pub(crate) struct LogFetches {
-    /// Who waits, by the first index of the read.
-    waiting: BTreeMap<LogIndex, Vec<WantedEntries>>,
+    peers: BTreeMap<NodeId, Peer>,
+    /// The followers that are in a peer's queue or being read for.
+    queued: BTreeSet<Follower>,
+    reads: Vec<Read>,
+    /// The peer that was last read for. Peers that hold equally much take turns.
+    last_served: Option<NodeId>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Follower {
+    group: GroupId,
+    replica: ReplicaId,
+    node: NodeId,
+}
+
+#[derive(Debug, Default)]
+struct Peer {
+    waiting: VecDeque<Follower>,
+    credits: Vec<Credit>,
+}
+
+#[derive(Debug)]
+struct Read {
+    follower: Follower,
+    low: LogIndex,
+}
+
+/// Entries that were sent and are not acknowledged.
+#[derive(Debug)]
+struct Credit {
+    follower: Follower,
+    through: LogIndex,
+    bytes: u64,
+    expires: Time,
 }
 
 impl LogFetches {
-    pub fn start_wanted<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
-        for wanted in raft.log().take_wanted_entries() {
-            let low = wanted.low;
-            let waiting = self.waiting.entry(low).or_default();
-            if waiting.is_empty() {
-                turn.effects.push(Effect::FetchEntries {
-                    group: raft.group,
-                    low,
-                    high: wanted.high,
-                    bytes_max: wanted.bytes_max,
-                });
-            }
-            if waiting.len() < FETCH_WAITERS_MAX {
-                waiting.push(wanted);
-            }
+    /// Queues the followers for which raft-rs has missed entries in memory.
+    pub fn queue_wanted(&mut self, raft: &RaftGroup) {
+        if !raft.log().take_wanted_entries() {
+            return;
+        }
+        for member in &raft.configuration().members {
+            let follower =
+                Follower { group: raft.group, replica: member.replica, node: member.node };
+            self.queue(raft, follower);
         }
     }
 
-    /// Entries came from disk: raft-rs asks for them again and finds them.
-    pub fn fetched(&mut self, raft: &mut RaftGroup, low: LogIndex, entries: Vec<Entry>) {
-        let Some(waiting) = self.waiting.remove(&low) else { return };
-        if entries.is_empty() {
+    fn queue(&mut self, raft: &RaftGroup, follower: Follower) {
+        if follower.next_on_disk(raft).is_some() && self.queued.insert(follower) {
+            self.peers.entry(follower.node).or_default().waiting.push_back(follower);
+        }
+    }
+
+    /// Starts the reads that there are credits for.
+    pub fn start<'a, R>(
+        &mut self,
+        raft_of: impl Fn(GroupId) -> Option<&'a RaftGroup>,
+        turn: &mut Turn<'_, R>,
+    ) {
+        if self.peers.is_empty() {
             return;
         }
-        raft.raw.mut_store().lend(low, entries);
-        for wanted in waiting {
-            raft.raw.on_entries_fetched(wanted.context);
+        self.peers.retain(|_, peer| {
+            peer.credits.retain(|credit| {
+                raft_of(credit.follower.group).is_some_and(|it| credit.is_in_flight(it, turn.now))
+            });
+            !peer.credits.is_empty() || !peer.waiting.is_empty()
+        });
+        while self.reads.len() < READS_MAX
+            && let Some(follower) = self.next_follower(turn)
+        {
+            // A silent follower would hold each credit until it expires. Its next response queues it again.
+            let raft = raft_of(follower.group).filter(|it| it.is_heard(follower.replica, turn.now));
+            let Some((raft, low)) = raft.zip(raft.and_then(|it| follower.next_on_disk(it))) else {
+                self.queued.remove(&follower);
+                continue;
+            };
+            self.reads.push(Read { follower, low });
+            let (high, bytes_max) = (raft.log().last().next(), turn.settings.append_bytes_max);
+            turn.effects.push(Effect::FetchEntries { group: raft.group, low, high, bytes_max });
         }
-        raft.raw.mut_store().end_loan();
+    }
+
+    /// Takes the first follower of the peer that holds the least, if that peer and the host have credit left.
+    fn next_follower<R>(&mut self, turn: &Turn<'_, R>) -> Option<Follower> {
+        let limit = turn.settings.catch_up_bytes_max;
+        let held = |node: NodeId, peer: &Peer| {
+            let reads = self.reads.iter().filter(|read| read.follower.node == node).count();
+            let sent: u64 = peer.credits.iter().map(|credit| credit.bytes).sum();
+            sent + reads as u64 * turn.settings.append_bytes_max
+        };
+        let waiting = self.peers.iter().filter(|(_, peer)| !peer.waiting.is_empty());
+        let (least, _, node) = waiting
+            .map(|(node, peer)| (held(*node, peer), Some(*node) <= self.last_served, *node))
+            .min()?;
+        let total: u64 = self.peers.iter().map(|(node, peer)| held(*node, peer)).sum();
+        if total > 0 && (total >= limit || least >= limit.div_ceil(PEER_ONE_IN)) {
+            return None;
+        }
+        self.last_served = Some(node);
+        self.peers.get_mut(&node)?.waiting.pop_front()
+    }
+
+    /// Sends entries that were read. `raft` is none if the replica has been removed meanwhile.
+    pub fn fetched<R>(
+        &mut self,
+        (group, low): (GroupId, LogIndex),
+        entries: Vec<Entry>,
+        raft: Option<&mut RaftGroup>,
+        turn: &Turn<'_, R>,
+    ) {
+        let is_it = |read: &Read| read.follower.group == group && read.low == low;
+        let Some(position) = self.reads.iter().position(is_it) else { return };
+        let Read { follower, .. } = self.reads.swap_remove(position);
+        self.queued.remove(&follower);
+        // Without entries the log was truncated, and the next heartbeat response leads to a snapshot.
+        let (Some(raft), Some(last)) = (raft, entries.last()) else { return };
+        if follower.next_on_disk(raft) == Some(low) {
+            let least = turn.settings.catch_up_bytes_max / PEER_ONE_IN / MESSAGE_ONE_IN;
+            self.peers.entry(follower.node).or_default().credits.push(Credit {
+                follower,
+                through: LogIndex(last.index),
+                bytes: entries.iter().map(entry_bytes).sum::<u64>().max(least),
+                expires: turn.now + turn.settings.scaled(CREDIT_TIMEOUT),
+            });
+            raft.raw.mut_store().lend(low, entries);
+            raft.raw.raft.send_append(follower.replica.get());
+            raft.raw.mut_store().end_loan();
+        }
+        self.queue(raft, follower);
+    }
+}
+
+impl Follower {
+    /// The entry that raft-rs would send next, if it is in the log but not in memory.
+    fn next_on_disk(self, raft: &RaftGroup) -> Option<LogIndex> {
+        let progress = raft.raw.raft.prs().get(self.replica.get())?;
+        let next = LogIndex(progress.next_idx);
+        let is_ready = raft.is_leader()
+            && self.replica != raft.id
+            && !progress.is_paused()
+            && progress.pending_request_snapshot == INVALID_INDEX;
+        (is_ready && raft.log().is_only_on_disk(next)).then_some(next)
+    }
+}
+
+impl Credit {
+    /// False once the entries are acknowledged, or the leader has gone back to send them again.
+    fn is_in_flight(&self, raft: &RaftGroup, now: Time) -> bool {
+        let Some(progress) = raft.raw.raft.prs().get(self.follower.replica.get()) else {
+            return false;
+        };
+        let is_awaited = match progress.state {
+            ProgressState::Probe => progress.paused,
+            ProgressState::Replicate => progress.next_idx > self.through.get(),
+            ProgressState::Snapshot => false,
+        };
+        is_awaited
+            && raft.is_leader()
+            && progress.matched < self.through.get()
+            && now < self.expires
     }
 }

@@ -3,7 +3,7 @@
 //! Entries that are not applied are always in memory, so everything raft-rs must have at once is
 //! here. Older entries are fetched without blocking the core. Terms of all entries are known.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
@@ -15,14 +15,8 @@ use crate::storage::{Progress, ReplicaRecord};
 /// Bytes of an entry beside its data, roughly.
 const ENTRY_OVERHEAD: u64 = 24;
 
-/// Entries that raft-rs wants and that are not in memory.
-#[derive(Debug)]
-pub(crate) struct WantedEntries {
-    pub low: LogIndex,
-    pub high: LogIndex,
-    pub bytes_max: u64,
-    pub context: GetEntriesContext,
-}
+/// Entries for which a queue keeps its capacity when it empties.
+const CAPACITY_KEPT: usize = 32;
 
 /// Which snapshot a replica may be offered, where not simply the newest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,11 +34,13 @@ pub(crate) struct GroupLog {
     pub progress: Progress,
     tail: VecDeque<Entry>,
     tail_bytes: u64,
+    /// The bytes and the index of the largest entry that was appended lately.
+    largest: (u64, LogIndex),
     last: LogIndex,
     fetched: Option<(LogIndex, Vec<Entry>)>,
     snapshots: Vec<Snapshot>,
     wishes: BTreeMap<ReplicaId, SnapshotWish>,
-    wanted_entries: RefCell<Vec<WantedEntries>>,
+    wanted_entries: Cell<bool>,
     wanted_snapshot: Cell<bool>,
 }
 
@@ -54,13 +50,14 @@ impl GroupLog {
         Self {
             tail_bytes: tail.iter().map(entry_bytes).sum(),
             tail: tail.into(),
+            largest: (0, LogIndex(0)),
             last,
             record,
             progress,
             fetched: None,
             snapshots: Vec::new(),
             wishes: BTreeMap::new(),
-            wanted_entries: RefCell::default(),
+            wanted_entries: Cell::new(false),
             wanted_snapshot: Cell::new(false),
         }
     }
@@ -95,6 +92,10 @@ impl GroupLog {
                 terms_changed = true;
             }
             let bytes = entry_bytes(entry);
+            // Among entries of about one size, the newest stays in the log longest.
+            if bytes >= self.large_entry_bytes() / 2 {
+                self.largest = (bytes, LogIndex(entry.index));
+            }
             self.tail_bytes += bytes;
             self.progress.log_bytes += bytes;
             self.tail.push_back(entry.clone());
@@ -122,6 +123,23 @@ impl GroupLog {
         {
             self.tail_bytes -= entry_bytes(&self.tail.pop_front().expect("it has a front"));
         }
+        release_capacity(&mut self.tail);
+    }
+
+    /// The memory that the entries take.
+    pub fn memory_bytes(&self) -> u64 {
+        self.tail_bytes + (self.tail.len() * size_of::<Entry>()) as u64
+    }
+
+    /// Roughly the size of the log's largest entry; zero if that is not known.
+    pub fn large_entry_bytes(&self) -> u64 {
+        let (bytes, index) = self.largest;
+        if index > self.record.truncated.index { bytes } else { 0 }
+    }
+
+    /// Whether the log has an entry, but not in memory.
+    pub fn is_only_on_disk(&self, index: LogIndex) -> bool {
+        self.record.truncated.index < index && index < self.first_in_tail()
     }
 
     /// Drops the log through an applied index. Returns the range of indexes that went.
@@ -190,7 +208,8 @@ impl GroupLog {
         self.fetched = None;
     }
 
-    pub fn take_wanted_entries(&self) -> Vec<WantedEntries> {
+    /// Whether entries were missed in memory since the last call.
+    pub fn take_wanted_entries(&self) -> bool {
         self.wanted_entries.take()
     }
 
@@ -255,12 +274,7 @@ impl Storage for GroupLog {
             return Ok(limited(wanted, bytes_max));
         }
         if context.can_async() {
-            self.wanted_entries.borrow_mut().push(WantedEntries {
-                low: LogIndex(low),
-                high: LogIndex(high),
-                bytes_max,
-                context,
-            });
+            self.wanted_entries.set(true);
             return Err(StorageError::LogTemporarilyUnavailable.into());
         }
         // Only what lies beyond the applied index is asked for without a way to wait.
@@ -329,6 +343,13 @@ fn limited<'a>(entries: impl Iterator<Item = &'a Entry>, bytes_max: u64) -> Vec<
         taken.push(entry.clone());
     }
     taken
+}
+
+/// Frees the capacity that a backlog has left behind. Otherwise every partition would keep that of its longest backlog.
+pub(super) fn release_capacity(entries: &mut VecDeque<Entry>) {
+    if entries.capacity() > CAPACITY_KEPT.max(4 * entries.len()) {
+        entries.shrink_to(CAPACITY_KEPT.max(2 * entries.len()));
+    }
 }
 
 pub(crate) fn entry_bytes(entry: &Entry) -> u64 {

@@ -81,9 +81,7 @@ fn entries_that_left_memory_are_asked_for_and_lent_once() {
     let mut log = log(10, 9);
     log.trim(200, LogIndex(0));
     assert!(matches!(indexes(&log, 3, 6, u64::MAX), Err(Error::Store(LogTemporarilyUnavailable))));
-    let wanted = log.take_wanted_entries();
-    assert_eq!(wanted.len(), 1);
-    assert_eq!((wanted[0].low, wanted[0].high), (LogIndex(3), LogIndex(6)));
+    assert!(log.take_wanted_entries() && log.is_only_on_disk(LogIndex(3)));
     log.lend(LogIndex(3), vec![entry(3, 2), entry(4, 2)]);
     assert_eq!(indexes(&log, 3, 6, u64::MAX).unwrap(), [3, 4]);
     log.end_loan();

@@ -28,12 +28,14 @@ mod rows;
 mod snapshot;
 mod summary;
 mod throttle;
+mod truncation;
 mod turn;
 mod verify;
 
 pub(crate) use birth::{BIRTH, Birth};
 pub(crate) use change::ConfigurationChange;
 pub use expiry::DUE_ROWS_MAX;
+pub(crate) use fetch::LogFetches;
 pub(crate) use heartbeats::Heartbeats;
 pub(crate) use leadership::successor;
 pub(crate) use learner_mail::LearnerMail;

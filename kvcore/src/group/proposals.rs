@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use super::raft_group::RaftGroup;
 use super::turn::Turn;
 use crate::cluster::{ClusterCommand, ClusterOutcome};
 use crate::event::{Effect, Refusal, Reply, Steps};
@@ -9,11 +10,21 @@ use crate::ids::{LogIndex, Term};
 use crate::partition::{Command, WriteOutcome};
 use crate::time::Time;
 
+/// Election timeouts after which the clients of an entry that no majority takes are told that its outcome is unknown.
+const COMMIT_TIMEOUTS: u32 = 5;
+
 /// A command of either kind of group.
 #[derive(Debug)]
 pub(crate) enum Work {
     Partition(Command),
     Cluster(ClusterCommand),
+}
+
+impl Work {
+    /// Whether it is a client's write.
+    pub fn changes_keys(&self) -> bool {
+        matches!(self, Self::Partition(command) if command.changes_keys())
+    }
 }
 
 /// An entry that this replica proposed.
@@ -26,6 +37,8 @@ pub(crate) struct Proposal<R> {
     pub at: Time,
     /// When it was durable on this node.
     pub synced: Option<Time>,
+    /// Whether its clients were told that its outcome is unknown.
+    pub is_overdue: bool,
 }
 
 /// Entries that this replica proposed and that are not resolved.
@@ -37,11 +50,13 @@ pub(crate) struct Proposals<R> {
     /// first entry of a later term that is applied: until then, an entry that was overwritten here
     /// can still be committed from another replica's log.
     orphans: Vec<Proposal<R>>,
+    /// Since when there are orphans and no leader, as of the last tick.
+    leaderless_since: Option<Time>,
 }
 
 impl<R> Default for Proposals<R> {
     fn default() -> Self {
-        Self { current: VecDeque::new(), orphans: Vec::new() }
+        Self { current: VecDeque::new(), orphans: Vec::new(), leaderless_since: None }
     }
 }
 
@@ -90,6 +105,34 @@ impl<R> Proposals<R> {
     /// The replica does not lead any more.
     pub fn orphan_all(&mut self) {
         self.orphans.extend(self.current.drain(..));
+    }
+
+    /// Whether an entry has waited so long for a majority that further writes would only pile up behind it.
+    pub fn is_stalled(&self) -> bool {
+        self.current.front().is_some_and(|proposal| proposal.is_overdue)
+    }
+
+    /// Responds to the writes that wait for a majority in vain, so that they release the node's write budget. Their
+    /// entries can still commit, so the outcome is unknown.
+    pub fn expire(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
+        let (now, timeout) = (turn.now, turn.settings.election_timeout);
+        self.leaderless_since = (!self.orphans.is_empty() && raft.leader().is_none())
+            .then(|| self.leaderless_since.unwrap_or(now));
+        if raft.group.partition().is_none() {
+            return;
+        }
+        let is_leaderless = self.leaderless_since.is_some_and(|since| now.since(since) >= timeout);
+        let is_late = |since: Time| now.since(since) >= timeout * COMMIT_TIMEOUTS;
+        let is_open = |proposal: &Proposal<R>| proposal.index > raft.committed();
+        let late = self.current.iter_mut().take_while(|it| it.synced.is_some_and(is_late));
+        for proposal in late.filter(|it| is_open(it)) {
+            proposal.is_overdue = true;
+            turn.reply_all(proposal.replies.drain(..).flatten(), &Reply::Unknown);
+        }
+        let is_expired = |it: &mut Proposal<R>| is_open(it) && (is_leaderless || is_late(it.at));
+        for proposal in self.orphans.extract_if(.., is_expired) {
+            turn.reply_all(proposal.replies.into_iter().flatten(), &Reply::Unknown);
+        }
     }
 
     /// Answers what the entry applied at this place decides.

@@ -6,8 +6,8 @@ use super::leadership::Leadership;
 use super::proposals::{Proposal, Proposals, Work};
 use super::raft_group::RaftGroup;
 use super::snapshot::Transfers;
-use super::throttle;
 use super::turn::Turn;
+use super::{throttle, truncation};
 use crate::cluster::ClusterCommand;
 use crate::codec;
 use crate::event::{NotLeader, Refusal, Reply};
@@ -16,9 +16,6 @@ use crate::level::Level;
 use crate::message::DiskRoom;
 use crate::partition::{Command, Condition, EntryPayload, Room, Stamp, WriteOutcome};
 use crate::time::Time;
-
-/// How many times more log is kept while a member is in maintenance.
-const MAINTENANCE_LOG_FACTOR: u64 = 8;
 
 /// A truncation joins an entry that has at least one in so many of the bytes at which a log is long.
 const LARGE_ENTRY_ONE_IN: u64 = 8;
@@ -101,7 +98,9 @@ impl<R> Proposer<R> {
             Some(refusal)
         } else if let Some(refusal) = room_missing(raft, &work, turn) {
             Some(refusal)
-        } else if self.waiting.commands.len() >= turn.settings.proposals_per_group_max {
+        } else if self.waiting.commands.len() >= turn.settings.proposals_per_group_max
+            || (self.proposals.is_stalled() && work.changes_keys())
+        {
             Some(Reply::Refused(Refusal::Overloaded))
         } else {
             match throttle::admit(raft, &work, turn) {
@@ -145,7 +144,7 @@ impl<R> Proposer<R> {
         &mut self,
         raft: &mut RaftGroup,
         leadership: &Leadership<R>,
-        transfers: &Transfers,
+        transfers: &mut Transfers,
         turn: &mut Turn<'_, R>,
     ) {
         if self.waiting.commands.is_empty() || leadership.is_transferring() {
@@ -187,7 +186,7 @@ impl<R> Proposer<R> {
     pub fn note_proposal(&mut self, raft: &RaftGroup, replies: Vec<Option<R>>, at: Time) {
         let index = LogIndex(raft.raw.raft.raft_log.last_index());
         let term = raft.term();
-        self.proposals.push(Proposal { index, term, replies, at, synced: None });
+        self.proposals.push(Proposal { index, term, replies, at, synced: None, is_overdue: false });
     }
 
     /// This replica does not lead: nothing that waits here was proposed.
@@ -250,7 +249,7 @@ impl<R> Proposer<R> {
     pub fn propose_truncation(
         &mut self,
         raft: &RaftGroup,
-        transfers: &Transfers,
+        transfers: &mut Transfers,
         turn: &mut Turn<'_, R>,
     ) {
         self.truncate_from(raft, transfers, turn.settings.log_truncate_bytes, turn);
@@ -261,7 +260,7 @@ impl<R> Proposer<R> {
     pub fn truncate_beside_large_commands(
         &mut self,
         raft: &RaftGroup,
-        transfers: &Transfers,
+        transfers: &mut Transfers,
         turn: &mut Turn<'_, R>,
     ) {
         let large = turn.settings.log_truncate_bytes / LARGE_ENTRY_ONE_IN;
@@ -271,37 +270,20 @@ impl<R> Proposer<R> {
     }
 
     /// Submits a truncation if the log has at least so many bytes.
-    ///
-    /// It is cut up to what every member has. A log beyond the bound is cut without waiting for
-    /// members that are behind; while one of them takes a snapshot, the entries it needs
-    /// afterwards are kept up to a bound of the transfer's own (see [`Transfers`]).
     fn truncate_from(
         &mut self,
         raft: &RaftGroup,
-        transfers: &Transfers,
+        transfers: &mut Transfers,
         bytes_min: u64,
         turn: &mut Turn<'_, R>,
     ) {
-        let progress = raft.log().progress;
-        let bytes = progress.log_bytes;
         if !raft.is_leader()
-            || bytes < bytes_min
+            || raft.log().progress.log_bytes < bytes_min
             || self.truncating.is_some_and(|through| through > raft.log().record.truncated.index)
         {
             return;
         }
-        let applied = progress.applied.index;
-        let mut through = raft.had_by_all();
-        let retained = retained_bytes_max(raft, turn);
-        if bytes > retained {
-            let entries = raft.log().last().get() - raft.log().record.truncated.index.get();
-            let kept = retained / 2 * entries / bytes.max(1);
-            let wanted = LogIndex(raft.log().last().get().saturating_sub(kept)).min(applied);
-            through = through.max(wanted);
-        }
-        if let Some(floor) = transfers.log_floor(bytes) {
-            through = through.min(floor);
-        }
+        let through = truncation::through(raft, transfers, turn);
         if through <= raft.log().record.truncated.index {
             return;
         }
@@ -347,20 +329,6 @@ fn room_missing<R>(raft: &RaftGroup, work: &Work, turn: &Turn<'_, R>) -> Option<
     }
     // Another node is about to lead.
     (rooms.here == DiskRoom::Full).then_some(Reply::NotLeader(NotLeader { leader: None }))
-}
-
-/// How much log is kept for members that are behind. A node in maintenance is about to return, so it gets more, as long
-/// as every member's disk has room.
-fn retained_bytes_max<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> u64 {
-    let nodes = || raft.configuration().members.iter().map(|member| member.node);
-    let in_maintenance = |node| turn.view.as_ref().is_some_and(|it| it.maintenance.contains(&node));
-    let keeps_more =
-        nodes().any(in_maintenance) && nodes().all(|it| turn.rooms.of(it) == DiskRoom::Enough);
-    turn.settings.log_retain_bytes_max.saturating_mul(if keeps_more {
-        MAINTENANCE_LOG_FACTOR
-    } else {
-        1
-    })
 }
 
 #[cfg(test)]

@@ -219,6 +219,16 @@ impl RaftGroup {
         log.persisted == log.last_index()
     }
 
+    /// The memory of this follower's entries while some wait to be made durable or applied, and otherwise zero.
+    pub fn backlog_bytes(&self) -> u64 {
+        let is_behind = self.log().progress.applied.index < self.committed();
+        let is_working = !self.is_leader() && !self.is_damaged() && !self.is_set_aside();
+        match is_working && (is_behind || !self.is_log_durable()) {
+            true => self.log().memory_bytes(),
+            false => 0,
+        }
+    }
+
     /// Whether this leader may propose and answer: it votes in its own applied configuration, and can read its data.
     pub fn may_serve<R>(&self, turn: &Turn<'_, R>) -> bool {
         let votes = turn.faults.leader_outside_serves() || self.configuration().is_voter(self.id);

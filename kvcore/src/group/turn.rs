@@ -31,6 +31,8 @@ pub(crate) struct Turn<'a, R> {
     pub record_bytes: usize,
     /// Bytes of values that each partition may read ahead.
     pub prefetch_bytes: usize,
+    /// Bytes of applied entries that each group may keep in memory.
+    pub log_cache_bytes: u64,
     /// For how many more entries the store's cache is warmed as they are appended.
     pub warm_entries: &'a mut u32,
     pub effects: &'a mut Vec<Effect<R>>,

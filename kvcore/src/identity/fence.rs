@@ -6,8 +6,9 @@ use placement::PartitionId;
 use serde::{Deserialize, Serialize};
 
 use super::lineage::Lineage;
-use crate::cluster::{Parting, RecoveryId, RecoveryName};
-use crate::ids::Incarnation;
+use crate::cluster::{Parting, Recovery, RecoveryId, RecoveryName};
+use crate::codec::Since;
+use crate::ids::{Incarnation, ReplicaId};
 
 /// Why a node must not run until an operator decides. Stored by position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +31,9 @@ pub enum Fence {
         recovery: RecoveryName,
         /// The partitions of those replicas.
         partitions: Vec<PartitionId>,
+        /// Their IDs, in the same order. Empty below feature level 14.
+        #[serde(with = "Since::<14>")]
+        replicas: Vec<ReplicaId>,
     },
     /// Another history of the cluster runs.
     Rival {
@@ -58,6 +62,9 @@ pub struct Decisions {
     chosen_ms: BTreeMap<RecoveryId, u64>,
     /// Recoveries that may destroy this node's replicas.
     accepted: BTreeSet<RecoveryId>,
+    /// The replicas that were given up for each of those. A recovery accepted below feature level 14 has no entry.
+    #[serde(with = "Since::<14>")]
+    given_up: BTreeMap<RecoveryId, BTreeSet<(PartitionId, ReplicaId)>>,
 }
 
 impl Decisions {
@@ -67,10 +74,37 @@ impl Decisions {
         parting.ids().filter_map(|id| self.chosen_ms.get(&id)).copied().max().unwrap_or(0)
     }
 
-    /// Whether a recovery may destroy this node's replicas.
+    /// Whether the operator has accepted that a recovery leaves out this replica.
     #[must_use]
-    pub fn accepts(&self, recovery: RecoveryId) -> bool {
+    pub fn accepts(
+        &self,
+        recovery: RecoveryId,
+        partition: PartitionId,
+        replica: ReplicaId,
+    ) -> bool {
         self.accepted.contains(&recovery)
+            && self.given_up.get(&recovery).is_none_or(|it| it.contains(&(partition, replica)))
+    }
+
+    /// Whether a node that follows a recovery may delete this replica without comparing logs. If the replicas were not
+    /// recorded, that holds for those that the accepted recovery itself has dropped.
+    #[must_use]
+    pub fn gives_up(
+        &self,
+        recovery: &Recovery,
+        partition: PartitionId,
+        replica: ReplicaId,
+    ) -> bool {
+        let id = recovery.id();
+        self.accepts(id, partition, replica)
+            && (self.given_up.contains_key(&id) || recovery.drops(partition, replica))
+    }
+
+    /// The decisions without the list of replicas, which peers do not need and which may not fit a handshake.
+    #[must_use]
+    pub fn for_peers(&self) -> Self {
+        let (chosen_ms, accepted) = (self.chosen_ms.clone(), self.accepted.clone());
+        Self { chosen_ms, accepted, given_up: BTreeMap::new() }
     }
 
     /// Declares that the fenced directory is right. Returns `false` if that cannot be: the node's own group 0 has
@@ -91,10 +125,17 @@ impl Decisions {
         true
     }
 
-    /// Gives up the replicas that a recovery has left out. Returns `false` for any other fence.
+    /// Gives up the replicas that the fence names. Returns `false` for any other fence.
     #[must_use]
     pub fn discard(&mut self, fence: &Fence) -> bool {
-        let Fence::LeftOut { recovery, .. } = fence else { return false };
+        let Fence::LeftOut { recovery, partitions, replicas } = fence else { return false };
+        if replicas.is_empty() {
+            // A list from an earlier fence would lack these replicas, and the node would be fenced again.
+            self.given_up.remove(&recovery.id);
+        } else {
+            let named = partitions.iter().copied().zip(replicas.iter().copied());
+            self.given_up.entry(recovery.id).or_default().extend(named);
+        }
         self.chosen_ms.remove(&recovery.id);
         self.accepted.insert(recovery.id);
         true

@@ -1,4 +1,12 @@
+use std::collections::BTreeSet;
+
+use placement::PartitionId;
+
 use super::*;
+use crate::cluster::tests::founded;
+use crate::cluster::{Recovery, refounded};
+use crate::codec;
+use crate::ids::ReplicaId;
 
 fn started(lineage: &Lineage, random: u64) -> (Lineage, Incarnation) {
     let mut lineage = lineage.clone();
@@ -65,4 +73,47 @@ fn where_two_sides_reject_each_other_the_weaker_one_stops() {
         );
         assert_eq!(found, stops, "{verdicts:?} {majorities:?}");
     }
+}
+
+const PARTITION: PartitionId = PartitionId::new(1);
+
+/// A recovery of group 0, the first replica ID that it did not know, and a replica ID from after it.
+fn recovery() -> (Recovery, ReplicaId, ReplicaId) {
+    let before = founded(&["a", "b", "c"]);
+    let after =
+        refounded(&before, (NodeId::from_u128(1), Incarnation::default()), &BTreeSet::new(), 0);
+    (after.recoveries[0].clone(), before.next_replica, after.next_replica)
+}
+
+fn discarded(recovery: &Recovery, replicas: Vec<ReplicaId>) -> Decisions {
+    let mut decisions = Decisions::default();
+    let fence = Fence::LeftOut { recovery: recovery.name(), partitions: vec![PARTITION], replicas };
+    assert!(decisions.discard(&fence));
+    decisions
+}
+
+#[test]
+fn only_the_replicas_that_a_fence_names_are_given_up() {
+    let (recovery, unknown, later) = recovery();
+    let decisions = discarded(&recovery, vec![unknown]);
+    assert_eq!(codec::decode::<Decisions>(&codec::encode(&decisions)).unwrap(), decisions);
+    assert!(decisions.gives_up(&recovery, PARTITION, unknown));
+    for (partition, replica) in [
+        (PARTITION, ReplicaId(unknown.get() + 1)),
+        (PARTITION, later),
+        (PartitionId::new(2), unknown),
+    ] {
+        assert!(!decisions.accepts(recovery.id(), partition, replica));
+        assert!(!decisions.gives_up(&recovery, partition, replica));
+    }
+}
+
+#[test]
+fn below_level_14_an_accepted_recovery_gives_up_only_the_replicas_that_it_dropped() {
+    let (recovery, unknown, later) = recovery();
+    let decisions = discarded(&recovery, Vec::new());
+    assert_eq!(codec::encode(&decisions)[0], 1, "older versions read it");
+    let is_given_up = |replica| decisions.gives_up(&recovery, PARTITION, replica);
+    assert_eq!([ReplicaId(1), unknown, later].map(is_given_up), [false, true, false]);
+    assert!(!Decisions::default().gives_up(&recovery, PARTITION, unknown));
 }

@@ -33,6 +33,9 @@ use crate::time::Time;
 const DRIVE_ROUNDS_MAX: usize = 4;
 /// Room for the changes that an event leads to in most turns.
 const OPS_PER_EVENT: usize = 2;
+/// The part of the memory for log entries that caches applied entries.
+const LOG_CACHE_ONE_IN: u64 = 4;
+
 /// What a core is made with.
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
@@ -111,6 +114,8 @@ impl<R> Core<R> {
         settings.election_timeout = boot.election_timeout.unwrap_or(ELECTION_TIMEOUT);
         settings.turn_bytes_max = shards.share(settings.turn_bytes_max);
         settings.prefetch_bytes_max = shards.share(settings.prefetch_bytes_max);
+        settings.log_memory_bytes /= shards.get() as u64;
+        settings.catch_up_bytes_max /= shards.get() as u64;
         clock.set(unix_ms, now);
         #[cfg(feature = "faults")]
         std::hint::black_box(crate::faults::MARK);
@@ -177,6 +182,18 @@ impl<R> Core<R> {
     #[must_use]
     pub fn busy_turns(&self) -> u64 {
         self.busy_turns
+    }
+
+    /// Bytes of this shard's log entries in memory, as of the last tick.
+    #[must_use]
+    pub fn log_memory_bytes(&self) -> u64 {
+        self.parts.hosts().map(|host| host.log_usage.memory_bytes).sum()
+    }
+
+    /// Bytes of log that this shard keeps on disk for replicas that are behind, as of the last tick.
+    #[must_use]
+    pub fn retained_log_bytes(&self) -> u64 {
+        self.parts.shard.host.log_usage.retained.bytes
     }
 
     /// How many replicas here are awake, group 0's among them.
@@ -291,6 +308,10 @@ impl<R> Core<R> {
             batch: &mut batch,
             record_bytes: 0,
             prefetch_bytes: settings.prefetch_bytes_max / replicas.max(1),
+            log_cache_bytes: (settings.log_memory_bytes
+                / LOG_CACHE_ONE_IN
+                / replicas.max(1) as u64)
+                .min(settings.log_cache_bytes as u64),
             effects,
             learner_mail: &mut self.learner_mail,
             heartbeats: Heartbeats::default(),
@@ -360,7 +381,7 @@ impl<R> Core<R> {
             parts.disk.requested(sync, now, after_sync);
             effects.push(Effect::Sync { sync });
         }
-        parts.written();
+        parts.written(effects);
         Ok(())
     }
 }

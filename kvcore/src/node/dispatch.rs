@@ -46,9 +46,7 @@ impl<R> Parts<R> {
             }
             Event::Synced { sync } => self.synced(sync, turn),
             Event::EntriesFetched { group, low, entries } => {
-                if let Some(replica) = self.touch(group) {
-                    replica.fetches.fetched(&mut replica.raft, low, entries);
-                }
+                self.host(group).entries_fetched(group, low, entries, turn);
             }
             Event::Prefetched { ticket, rows } => {
                 if let Some(replica) = self.touch(GroupId::of_partition(ticket.partition)) {
@@ -156,6 +154,7 @@ impl<R> Parts<R> {
                 control.announce(Change::DiskRoom(room), turn);
                 turn.rooms = control.host.peers.rooms.clone();
             }
+            Event::DiskHeadroom(headroom) => turn.flow.log_space.headroom = Some(headroom),
             Event::StorePressure(pressure) => turn.flow.store = pressure,
             Event::Hold(hold) => control.announce(Change::Hold(hold), turn),
             _ => unreachable!("the other events are for the shard"),

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::time::Duration;
 
+use crate::flow::log_space::RetainedLogs;
 use crate::message::LedPartitions;
 use crate::shards::{ShardId, Shards};
 use crate::time::Time;
@@ -31,6 +32,8 @@ struct Gauge {
     synced_at: AtomicU64,
     typical_sync: AtomicU64,
     unapplied_bytes: AtomicU64,
+    retained_bytes: AtomicU64,
+    longest_log_bytes: AtomicU64,
     led: AtomicU32,
     under_replicated: AtomicU32,
     backlog: AtomicU64,
@@ -86,6 +89,20 @@ impl Gauges {
     /// Bytes of committed entries that wait on the shards apart from the control.
     pub fn unapplied_bytes_apart(&self) -> u64 {
         self.apart().iter().map(|it| it.unapplied_bytes.load(Relaxed)).sum()
+    }
+
+    pub fn show_retained(&self, logs: RetainedLogs) {
+        self.own().retained_bytes.store(logs.bytes, Relaxed);
+        self.own().longest_log_bytes.store(logs.longest_bytes, Relaxed);
+    }
+
+    /// The long logs of all shards.
+    pub fn retained(&self) -> RetainedLogs {
+        let logs = self.shared.shards.iter().map(|it| RetainedLogs {
+            bytes: it.retained_bytes.load(Relaxed),
+            longest_bytes: it.longest_log_bytes.load(Relaxed),
+        });
+        logs.fold(RetainedLogs::default(), RetainedLogs::and)
     }
 
     pub fn show_led(&self, led: LedPartitions) {

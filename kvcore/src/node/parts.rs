@@ -57,11 +57,11 @@ impl<R> Parts<R> {
     }
 
     /// The turn's batch is written.
-    pub fn written(&mut self) {
+    pub fn written(&mut self, effects: &mut Vec<Effect<R>>) {
         if let Seat::Beside(control, _) = &mut self.seat {
-            control.host.written(&mut self.disk);
+            control.host.written(&mut self.disk, effects);
         }
-        self.shard.host.written(&mut self.disk);
+        self.shard.host.written(&mut self.disk, effects);
     }
 
     pub fn host(&mut self, group: GroupId) -> &mut Host<R> {
@@ -160,6 +160,7 @@ impl<R> Parts<R> {
                 control.host.tick_replicas(ticks, turn);
                 let backlog = self.shard.tick_replicas(ticks, turn);
                 control.measure_flow(backlog + self.gauges.unapplied_bytes_apart(), turn);
+                control.measure_logs(self.gauges.retained(), turn);
                 control.begin_tick(turn);
                 self.exchange(turn);
                 if let Seat::Beside(control, _) = &mut self.seat {

@@ -50,6 +50,7 @@ impl Shards {
             | Event::Misrouted { .. }
             | Event::WallClock { .. }
             | Event::DiskRoom(_)
+            | Event::DiskHeadroom(_)
             | Event::StorePressure(_)
             | Event::Hold(_) => 0,
         };

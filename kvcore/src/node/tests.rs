@@ -1,8 +1,10 @@
+mod catch_up;
 mod deferral;
 mod durable;
 mod expiry;
 mod flow;
 mod harness;
+mod lost_majority;
 mod prefetch;
 mod reads;
 mod refused;

@@ -10,7 +10,7 @@ use kvapi::plans::{
 use kvapi::{Client, ClientError};
 use serde_json::json;
 
-use crate::commands::plan::{self, Following, MOVES_DATA};
+use crate::commands::plan::{self, Following, MOVES_DATA, Overrides};
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::interrupts::Interrupts;
@@ -28,6 +28,8 @@ pub struct When {
     /// Skip the confirmation prompt; required with --now when there is no terminal.
     #[arg(long)]
     pub yes: bool,
+    #[command(flatten)]
+    overrides: Overrides,
 }
 
 /// Stages changes, and applies them if that is wanted now.
@@ -68,7 +70,7 @@ pub async fn request(
             return Err(others_staged(&staged));
         }
     }
-    Ok(client.order(PLAN_STAGE_PATH, &StageRequest { changes }).await)
+    Ok(client.order(&when.overrides.path(PLAN_STAGE_PATH), &StageRequest { changes }).await)
 }
 
 /// A lost node may be replaced with `--now` after the same was staged without: the cluster takes that for
@@ -106,7 +108,10 @@ pub async fn proceed(
     for change in &draft.changes {
         output::text(&format!("staged: {change}\n"))?;
     }
-    note("Run `kvctl plan show` to review the plan and `kvctl plan apply` to apply it.");
+    let flags = when.overrides.flags();
+    note(&format!(
+        "Run `kvctl plan show{flags}` to review the plan and `kvctl plan apply{flags}` to apply it."
+    ));
     Ok(())
 }
 
@@ -128,7 +133,7 @@ async fn apply_now(
         Format::Json => Ok(()),
     };
     let started = match shown {
-        Ok(()) => plan::start(globals, draft, when.yes, &mut interrupts).await,
+        Ok(()) => plan::start(globals, draft, when.yes, when.overrides, &mut interrupts).await,
         Err(failure) => Err(failure),
     };
     match started {

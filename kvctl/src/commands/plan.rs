@@ -4,8 +4,8 @@ mod show;
 
 use kvapi::ErrorKind;
 use kvapi::plans::{
-    ApplyRequest, Done, DraftAnswer, PLAN_APPLY_PATH, PLAN_CLEAR_PATH, PLAN_PATH, PlanAnswer,
-    PlanPreview,
+    ApplyRequest, Done, DraftAnswer, IGNORE_DISK_SPACE_QUERY, PLAN_APPLY_PATH, PLAN_CLEAR_PATH,
+    PLAN_PATH, PlanAnswer, PlanPreview,
 };
 use serde_json::json;
 
@@ -34,7 +34,10 @@ pub struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Command {
     /// Show the staged changes and their effect.
-    Show,
+    Show {
+        #[command(flatten)]
+        overrides: Overrides,
+    },
     /// Apply the staged changes.
     Apply {
         /// Skip the confirmation prompt; required when there is no terminal.
@@ -49,9 +52,34 @@ enum Command {
         /// Apply only if the plan still has this digest, as printed by `plan show`.
         #[arg(long)]
         digest: Option<String>,
+        #[command(flatten)]
+        overrides: Overrides,
     },
     /// Discard the staged changes.
     Clear,
+}
+
+/// The rules that a command overrides.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct Overrides {
+    /// Accept a plan that is estimated not to fit on a disk. Transfers still stop at the disk reserve.
+    #[arg(long)]
+    ignore_disk_space: bool,
+}
+
+impl Overrides {
+    /// The path with these overrides. Earlier releases reject the query, so it is sent only if needed.
+    pub fn path(self, path: &str) -> String {
+        match self.ignore_disk_space {
+            true => format!("{path}?{IGNORE_DISK_SPACE_QUERY}"),
+            false => path.to_owned(),
+        }
+    }
+
+    /// The same overrides as arguments of another command, with a leading space.
+    pub fn flags(self) -> &'static str {
+        if self.ignore_disk_space { " --ignore-disk-space" } else { "" }
+    }
 }
 
 /// How far a plan is followed.
@@ -66,12 +94,12 @@ pub struct Following {
 /// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     match args.command {
-        Command::Show => {
-            let draft: DraftAnswer = globals.client().ask(PLAN_PATH).await?;
+        Command::Show { overrides } => {
+            let draft: DraftAnswer = globals.client().ask(&overrides.path(PLAN_PATH)).await?;
             print(globals, &draft)
         }
-        Command::Apply { yes, follow, wait, digest } => {
-            let mut draft: DraftAnswer = globals.client().ask(PLAN_PATH).await?;
+        Command::Apply { yes, follow, wait, digest, overrides } => {
+            let mut draft: DraftAnswer = globals.client().ask(&overrides.path(PLAN_PATH)).await?;
             if let (Some(preview), Some(digest)) = (&mut draft.preview, digest) {
                 preview.digest = digest;
             }
@@ -85,7 +113,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
                 }
             }
             let mut interrupts = Interrupts::listen()?;
-            let started = start(globals, &draft, yes, &mut interrupts).await;
+            let started = start(globals, &draft, yes, overrides, &mut interrupts).await;
             let started = started.map_err(|failure| match failure.hint {
                 None => failure.with_hint(STILL_STAGED),
                 Some(_) => failure,
@@ -113,6 +141,7 @@ pub async fn start(
     globals: &Globals,
     draft: &DraftAnswer,
     yes: bool,
+    overrides: Overrides,
     interrupts: &mut Interrupts,
 ) -> Result<PlanAnswer, Failure> {
     if let Some(refusal) = &draft.refusal {
@@ -125,7 +154,7 @@ pub async fn start(
     };
     confirm_or_interrupt(&consequence(draft, preview), yes, interrupts).await?;
     let request = ApplyRequest { base_epoch: preview.base_epoch, digest: preview.digest.clone() };
-    Ok(globals.client().order(PLAN_APPLY_PATH, &request).await?)
+    Ok(globals.client().order(&overrides.path(PLAN_APPLY_PATH), &request).await?)
 }
 
 /// Tells that a plan was started, and follows it if that is wanted.

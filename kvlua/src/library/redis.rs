@@ -6,7 +6,7 @@ use kvredis::{Protocol, REDIS_VERSION, Reply};
 use mlua::{Error, Lua, Result, Table, Value};
 
 use super::{Library, setting};
-use crate::budget::{self, Limit, MEMORY_BYTES_MAX};
+use crate::budget::{self, Limit};
 use crate::convert;
 use crate::failure::CommandError;
 use crate::value::{EXACT_DIGITS, as_number, format_number};
@@ -107,12 +107,13 @@ pub(crate) fn call(
 /// The words of a command, if all values are strings or numbers.
 fn words(lua: &Lua, values: &Table, count: usize) -> Result<Option<Vec<Bytes>>> {
     let (mut words, mut bytes) = (Vec::with_capacity(count), 0);
+    let bytes_max = budget::memory_bytes_max(lua);
     for index in 1..=count {
         let value: Value = values.raw_get(index)?;
         if let Value::String(text) = &value {
             // Lua stores a repeated string once, but each word is a copy.
             bytes += text.as_bytes().len();
-            if bytes > MEMORY_BYTES_MAX {
+            if bytes > bytes_max {
                 return Err(Limit::Memory.exceeded(lua));
             }
             words.push(Bytes::copy_from_slice(&text.as_bytes()));

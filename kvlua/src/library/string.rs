@@ -6,7 +6,7 @@ use mlua::{Error, IntoLua, Lua, LuaString, MultiValue, Result, Value};
 
 use super::Library;
 use super::pattern::{Capture, Matcher};
-use crate::budget::{Limit, MEMORY_BYTES_MAX};
+use crate::budget::{Limit, memory_bytes_max};
 use crate::value::Arguments;
 
 pub(super) fn register(string: &Library<'_>, sandbox: &Library<'_>) -> Result<()> {
@@ -21,7 +21,7 @@ fn repeat(lua: &Lua, (text, count): (Value, Value)) -> Result<LuaString> {
     let arguments = Arguments(lua, "rep");
     let text = arguments.string(1, text)?.as_bytes();
     let count = if text.is_empty() { 0 } else { arguments.number(2, count)? as usize };
-    if text.len().saturating_mul(count) > MEMORY_BYTES_MAX {
+    if text.len().saturating_mul(count) > memory_bytes_max(lua) {
         return Err(Limit::Memory.exceeded(lua));
     }
     lua.create_string(text.repeat(count))
@@ -90,6 +90,7 @@ fn expand(
     found: &Range<usize>,
     output: &mut Vec<u8>,
 ) -> Result<()> {
+    let bytes_max = memory_bytes_max(matcher.meter.lua);
     let mut bytes = template.iter().copied();
     while let Some(byte) = bytes.next() {
         matcher.meter.steps(1)?;
@@ -103,7 +104,7 @@ fn expand(
             },
             Some(escaped) => output.push(escaped),
         }
-        if output.len() > MEMORY_BYTES_MAX {
+        if output.len() > bytes_max {
             return Err(Limit::Memory.exceeded(matcher.meter.lua));
         }
     }

@@ -3,7 +3,7 @@
 use mlua::{Error, Lua, LuaString, Result, Table, Value};
 
 use super::Library;
-use crate::budget::{Limit, MEMORY_BYTES_MAX, Meter};
+use crate::budget::{Limit, Meter, memory_bytes_max};
 use crate::value::{Arguments, as_number};
 
 const INTEGER_BYTES_MAX: usize = 32;
@@ -58,7 +58,7 @@ fn pack(lua: &Lua, values: Table) -> Result<LuaString> {
                 }
             }
         }
-        if output.len() > MEMORY_BYTES_MAX {
+        if output.len() > memory_bytes_max(lua) {
             return Err(Limit::Memory.exceeded(lua));
         }
     }

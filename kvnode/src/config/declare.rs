@@ -18,6 +18,7 @@ use super::value::{ByteSize, HostPort, Origin, Setting, Shape};
 use crate::frontend::limits::ClientLimits;
 use crate::observability::logging::{self, LogFormat};
 use crate::redis::{Pipeline, RedisOptions};
+use crate::runtime::memory::Purpose;
 
 /// Most seeds: a few suffice to find any cluster.
 const SEEDS_MAX: usize = 64;
@@ -179,11 +180,14 @@ settings! {
     /// Audit log file. Requests to the admin API are appended as JSON lines.
     audit_file: Option<PathBuf> = None;
 
+    /// Number of CPUs from which threads, shards and malloc arenas are sized; 0 means all that the process may use. In
+    /// Kubernetes, set it to the pod's CPU request.
+    cpus: usize = 0;
     /// Number of nodes that share this machine or container. Divides the memory and CPUs from which memory_bytes,
     /// background_jobs and shards get their defaults.
     nodes_per_machine: usize = 1;
-    /// Memory budget from which caches and buffers are sized, including the page cache; not a hard limit. It defaults
-    /// to the physical memory or the cgroup limit, divided by nodes_per_machine, and is at least 128MiB.
+    /// Memory budget, divided among the node's caches, buffers and queues. It defaults to the physical memory or the
+    /// cgroup limit, divided by nodes_per_machine, and is at least 128MiB.
     memory_bytes: ByteSize = sizing::memory(machine, nodes_per_machine);
 
     /// Maximum size of a value, up to 16MiB; must be the same on all nodes.
@@ -219,9 +223,11 @@ settings! {
     /// triggers truncation early. Entries that a replica still needs are kept, up to log_retain_bytes_max.
     log_truncate_bytes: ByteSize = ByteSize::of_u64(Settings::default().log_truncate_bytes);
     /// Maximum size of Raft log that a partition retains for lagging replicas. Replicas that are further behind receive
-    /// a snapshot. Eight times as much is retained while one of the partition's nodes is in maintenance.
+    /// a snapshot. Eight times as much is retained while one of the partition's nodes is in maintenance, and less if a
+    /// disk is short of space.
     log_retain_bytes_max: ByteSize = ByteSize::of_u64(Settings::default().log_retain_bytes_max);
-    /// Memory per partition for log entries that followers may still need.
+    /// Memory per partition for log entries that followers may still need. All partitions together get at most 1/64 of
+    /// memory_bytes.
     log_cache_bytes: ByteSize = ByteSize::of(Settings::default().log_cache_bytes);
     /// Maximum number of queued writes per partition; further writes are rejected.
     proposals_per_group_max as queued_writes_max: usize = Settings::default().proposals_per_group_max;
@@ -243,13 +249,13 @@ settings! {
     /// connections_max for each client port, but at least a quarter of the limit.
     open_files_max: u16 = sizing::open_files(machine, connections_max.saturating_mul(1 + usize::from(redis_addr.is_some())));
     /// Number of threads for RocksDB flushes and compactions; defaults to half of the node's CPUs, from 3 to 16.
-    background_jobs: u16 = sizing::background_jobs(machine, nodes_per_machine);
+    background_jobs: u16 = sizing::background_jobs(sizing::cpus(machine, cpus), nodes_per_machine);
     /// Maximum rate at which RocksDB flushes and compactions write, such as `64MiB`; 0 means no limit.
     compaction_bytes_per_second: ByteSize = ByteSize::of(0);
 
     /// Number of threads that replicate and apply writes, up to 64. Each has a share of the partitions. It defaults to
     /// a quarter of the node's CPUs, from 1 to 16, and may differ between nodes and between restarts.
-    shards: usize = sizing::shards(machine, nodes_per_machine);
+    shards: usize = sizing::shards(sizing::cpus(machine, cpus), nodes_per_machine);
     /// Number of network threads, up to 1024; 0 means one per CPU.
     worker_threads: usize = 0;
     /// Log format: text or json.
@@ -334,7 +340,8 @@ impl Config {
         for (key, value) in self.values() {
             let may_be_zero = matches!(
                 key.name,
-                "worker_threads"
+                "cpus"
+                    | "worker_threads"
                     | "log_cache_bytes"
                     | "disk_reserve_bytes"
                     | "compaction_bytes_per_second"
@@ -395,13 +402,21 @@ impl Config {
     /// equal everywhere.
     #[must_use]
     pub fn core_settings(&self) -> Settings {
+        let (memory, defaults) = (self.memory_bytes.get(), Settings::default());
+        let log_memory_bytes = Purpose::Log.share_of(memory) as u64;
         Settings {
+            log_memory_bytes,
+            // Flow control reports the node as behind when its followers stop taking large appends.
+            unapplied_bytes_max: defaults.unapplied_bytes_max.min(log_memory_bytes / 8 * 5),
+            catch_up_bytes_max: Purpose::PeerOutput.share_of(memory) as u64 / 2,
+            turn_bytes_max: defaults.turn_bytes_max.min(memory / 64),
+            prefetch_bytes_max: defaults.prefetch_bytes_max.min(memory / 64),
             log_truncate_bytes: self.log_truncate_bytes.get() as u64,
             log_retain_bytes_max: self.log_retain_bytes_max.get() as u64,
             log_cache_bytes: self.log_cache_bytes.get(),
             proposals_per_group_max: self.proposals_per_group_max,
             reads_per_group_max: self.reads_per_group_max,
-            ..Settings::default()
+            ..defaults
         }
     }
 
@@ -409,6 +424,20 @@ impl Config {
     #[must_use]
     pub fn core_shards(&self) -> Shards {
         u8::try_from(self.shards).ok().and_then(|it| it.try_into().ok()).unwrap_or_default()
+    }
+
+    /// The number of network threads, unless that is left to the runtime, which starts one for each CPU.
+    #[must_use]
+    pub fn network_threads(&self) -> Option<usize> {
+        let given = [self.worker_threads, self.cpus].into_iter().find(|count| *count > 0);
+        given.map(|count| count.min(WORKER_THREADS_MAX))
+    }
+
+    /// The number of arenas of the C allocator.
+    #[must_use]
+    pub fn malloc_arenas(&self, machine: &Machine) -> usize {
+        let cpus = sizing::cpus(machine, self.cpus) / self.nodes_per_machine.max(1);
+        sizing::malloc_arenas(cpus, self.memory_bytes)
     }
 
     /// The settings of the store.

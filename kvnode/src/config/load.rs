@@ -72,7 +72,9 @@ pub fn load(
     let mut config = Config::gather(&sources, machine)?.check()?;
     expand_home(&mut config, (sources.environment)("HOME").map(PathBuf::from), &read_file)?;
     if matches.get_flag("print-config") {
-        return Ok(Invocation::Print(config.to_toml()));
+        let warnings = config.raise_tiny_sizes();
+        let comments: Vec<_> = warnings.iter().map(|it| format!("# warning: {it}\n\n")).collect();
+        return Ok(Invocation::Print(comments.concat() + &config.to_toml()));
     }
     Ok(Invocation::Run(Box::new(config)))
 }

@@ -10,6 +10,7 @@ mod descriptors;
 mod error;
 mod load;
 mod machine;
+mod minimums;
 mod sizing;
 mod value;
 
@@ -18,6 +19,7 @@ pub use descriptors::DescriptorShares;
 pub use error::ConfigError;
 pub use load::{Invocation, load};
 pub use machine::{Machine, MemorySource};
+pub use sizing::malloc_arenas;
 pub use value::{ByteSize, HostPort};
 
 #[cfg(test)]

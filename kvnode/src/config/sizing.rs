@@ -1,7 +1,7 @@
 //! Defaults that follow the machine. `docs/sizing.md` has the same rules for operators.
 //!
 //! From 512 MiB on, the cache, the memtables and both HTTP budgets together take at most half of the memory. The rest
-//! is for queues, Raft, compactions and the page cache, which a cgroup counts too.
+//! is for the pools of [`crate::runtime::memory`] and for compactions.
 
 use kvapi::batch::BATCH_BYTES_MAX;
 
@@ -39,16 +39,28 @@ pub(super) fn http_budget(memory: ByteSize) -> ByteSize {
     whole_mebibytes((memory.get() / 16).clamp(2 * BATCH_BYTES_MAX, 256 * MIB))
 }
 
+/// The CPUs that the nodes on a machine share: the setting, or else all that the process may use.
+pub(super) fn cpus(machine: &Machine, setting: usize) -> usize {
+    if setting == 0 { machine.cpus } else { setting }
+}
+
+/// One `malloc` arena for every four CPUs, but at most one for every 2 GiB: each arena keeps the memory that is freed
+/// in it.
+#[must_use]
+pub fn malloc_arenas(cpus: usize, memory: ByteSize) -> usize {
+    cpus.div_ceil(4).min(memory.get() / (2048 * MIB)).max(1)
+}
+
 /// Half of the node's CPUs. Three jobs are one flush and two compactions, so that a long compaction does not hold up
 /// level 0.
-pub(super) fn background_jobs(machine: &Machine, nodes: usize) -> u16 {
-    let jobs = (machine.cpus / nodes.max(1) / 2).clamp(3, 16);
+pub(super) fn background_jobs(cpus: usize, nodes: usize) -> u16 {
+    let jobs = (cpus / nodes.max(1) / 2).clamp(3, 16);
     u16::try_from(jobs).expect("it is at most 16")
 }
 
 /// A quarter of the node's CPUs: under a load of writes, network threads and compactions need the rest.
-pub(super) fn shards(machine: &Machine, nodes: usize) -> usize {
-    (machine.cpus / nodes.max(1) / 4).clamp(1, 16)
+pub(super) fn shards(cpus: usize, nodes: usize) -> usize {
+    (cpus / nodes.max(1) / 4).clamp(1, 16)
 }
 
 /// Half of the descriptors that clients cannot take; the other half is for peers, snapshots and logs. Under a low limit

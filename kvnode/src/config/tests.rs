@@ -7,6 +7,7 @@ use super::*;
 
 mod aliases;
 mod machine;
+mod minimums;
 mod reference;
 
 const MACHINE: Machine = Machine {

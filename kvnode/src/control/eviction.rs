@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use kvcore::GroupId;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal, PlanProposal};
 use kvcore::decisions::eviction::{Eviction, EvictionTimers};
+use kvcore::report::Reports;
 use migration::PlanKind;
 use placement::{Change, NodeId};
 
@@ -17,9 +18,11 @@ use crate::core_handle::groups::GroupTable;
 use crate::observability::alarms::{Alarms, Standing};
 use crate::router::Router;
 use crate::runtime::clock;
-use crate::status::draft::prepare;
+use crate::status::advice::{IGNORE_DISK_SPACE, lacks_space};
+use crate::status::draft::{DraftRefusal, prepare};
 use crate::status::node_report::Reporter;
 use crate::status::plans::{name_of, with_names};
+use crate::status::sizes::Shortage;
 use crate::status::words::all_of;
 use crate::view::{View, ViewHandle};
 
@@ -33,6 +36,14 @@ pub(crate) struct Evictor {
     pub reporter: Reporter,
     pub router: Arc<Router>,
     pub alarms: Alarms,
+}
+
+/// Why dead nodes are not evicted.
+struct Trouble {
+    nodes: BTreeSet<NodeId>,
+    reason: String,
+    /// The nodes that had too little disk space to replace one of them, at the last attempt.
+    shortages: Vec<Shortage>,
 }
 
 impl Evictor {
@@ -63,10 +74,16 @@ impl Evictor {
             trouble = match timers.decide(&view.state, now) {
                 Eviction::None => None,
                 Eviction::RetryLater => trouble,
-                Eviction::Blocked(nodes, obstacle) => Some((nodes, obstacle.to_string())),
+                Eviction::Blocked(nodes, obstacle) => {
+                    Some(Trouble { nodes, reason: obstacle.to_string(), shortages: Vec::new() })
+                }
                 Eviction::Due(changes) => {
-                    let nodes = changes.iter().filter_map(Change::lost).collect();
-                    self.evict(&view, changes).await.err().map(|reason| (nodes, reason))
+                    let nodes: BTreeSet<NodeId> = changes.iter().filter_map(Change::lost).collect();
+                    let reports = self.reporter.all(&view, Instant::now() + ANSWER_TIMEOUT).await;
+                    let of = |node: &NodeId| Shortage::of_replacing(&view, &reports, *node);
+                    let shortages: Vec<Shortage> = nodes.iter().flat_map(of).collect();
+                    let reason = self.evict(&view, changes, reports).await.err();
+                    reason.map(|reason| Trouble { nodes, reason, shortages })
                 }
             };
             self.tell(&view, trouble.as_ref());
@@ -74,16 +91,23 @@ impl Evictor {
     }
 
     /// Applies the plan that restores the copies of nodes elsewhere.
-    async fn evict(&self, view: &Arc<View>, changes: Vec<Change>) -> Result<(), String> {
+    async fn evict(
+        &self,
+        view: &Arc<View>,
+        changes: Vec<Change>,
+        reports: Reports,
+    ) -> Result<(), String> {
         let deadline = Instant::now() + ANSWER_TIMEOUT;
-        let reports = self.reporter.all(view, deadline).await;
         let made = {
             let view = Arc::clone(view);
             tokio::task::spawn_blocking(move || prepare(&view, &changes, reports)).await
         };
-        let prepared = made
-            .map_err(|error| error.to_string())?
-            .map_err(|refusal| explain(refusal.rule(), refusal.to_string()))?;
+        let prepared =
+            made.map_err(|error| error.to_string())?.map_err(|refusal| match refusal {
+                // Automatic repair has no flag to override the rule.
+                DraftRefusal::DiskSpace(shortage) => shortage.to_string(),
+                refusal => explain(refusal.rule(), refusal.to_string()),
+            })?;
         let order = PlanProposal::of(&prepared.plan, clock::wall_ms());
         let order = PlanProposal { kind: PlanKind::Repair, ..order };
         let command = ClusterCommand::Apply(Box::new(order));
@@ -98,8 +122,8 @@ impl Evictor {
     }
 
     /// Raises the alarm that copies are not restored, and logs it once; or ends it.
-    fn tell(&self, view: &View, trouble: Option<&(BTreeSet<NodeId>, String)>) {
-        let Some((nodes, reason)) = trouble else {
+    fn tell(&self, view: &View, trouble: Option<&Trouble>) {
+        let Some(Trouble { nodes, reason, shortages }) = trouble else {
             self.alarms.set_standing(Standing::Unrepaired, None);
             return;
         };
@@ -108,18 +132,28 @@ impl Evictor {
         let state = &view.state;
         let is_replaced =
             |node: &NodeId| state.successor(*node).is_some_and(|it| !state.is_down(it));
-        let spare = nodes.iter().find_map(|node| spare_beside(view, *node));
+        let shortage_of = |node: &NodeId| {
+            shortages.iter().find(|it| Some(it.node) == state.successor(*node)).copied()
+        };
+        let spare = nodes.iter().find_map(|node| spare_beside(view, *node, shortages));
         let spare = spare.map_or("SPARE".to_owned(), |spare| name_of(view, spare));
         let is_barred = nodes.iter().any(|node| state.is_barred(*node));
         let lost = if is_barred { "will not come back" } else { "has been down for too long" };
         let blocked = format!("Automatic repair is blocked: {reason}");
         let help = match nodes.iter().find(|node| is_replaced(node)) {
-            // The reason is from the last attempt, which may have been before the replacement registered.
-            Some(node) => format!(
-                "Its replacement has registered. If the repair does not start within a minute, run \
-                 `kvctl replace {} --now`",
-                name_of(view, *node)
-            ),
+            Some(node) => match shortage_of(node) {
+                Some(shortage) => format!(
+                    "Automatic repair is blocked: {} `kvctl replace {} --now {IGNORE_DISK_SPACE}`",
+                    lacks_space(view, shortage),
+                    name_of(view, *node)
+                ),
+                // The reason is from the last attempt, which may have been before the replacement registered.
+                None => format!(
+                    "Its replacement has registered. If the repair does not start within a minute, \
+                     run `kvctl replace {} --now`",
+                    name_of(view, *node)
+                ),
+            },
             None if is_barred => format!("Join a spare with `kvctl join {spare} --now`. {blocked}"),
             None if nodes.len() > 1 => format!("Restart or replace them. {blocked}"),
             None => format!(
@@ -144,11 +178,11 @@ fn explain(rule: &str, reason: String) -> String {
     }
 }
 
-/// A spare that is up in a node's zone, and is not there to replace another.
-fn spare_beside(view: &View, node: NodeId) -> Option<NodeId> {
+/// A spare that is up in a node's zone, has enough disk space, and is not there to replace another.
+fn spare_beside(view: &View, node: NodeId, shortages: &[Shortage]) -> Option<NodeId> {
     let (state, zone) = (&view.state, &view.node(node)?.registration.zone);
     let is_spare =
         |id: NodeId| !state.is_needed(id) && !state.is_down(id) && state.predecessor(id).is_none();
-    let mut nodes = state.nodes.iter();
+    let mut nodes = state.nodes.iter().filter(|(id, _)| shortages.iter().all(|it| it.node != **id));
     nodes.find(|(id, it)| it.registration.zone == *zone && is_spare(**id)).map(|(id, _)| *id)
 }

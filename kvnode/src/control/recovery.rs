@@ -120,20 +120,25 @@ async fn continue_from(
             voteless: reviewed.voteless.clone(),
             at_ms: 0,
         };
-        match order(service, recovery.command(level), deadline).await {
+        let refusal = match order(service, recovery.command(level), deadline).await {
             // Whoever leads group 0 has yet to notice which nodes live, and which do not.
             Err(CommandError::Cluster(
-                ClusterRefusal::NotDown { .. }
+                refusal @ (ClusterRefusal::NotDown { .. }
                 | ClusterRefusal::StillNeeded { .. }
-                | ClusterRefusal::NoSuchReplica { .. },
-            )) if Instant::now() + SETTLE_POLL < deadline => sleep(SETTLE_POLL).await,
+                | ClusterRefusal::NoSuchReplica { .. }),
+            )) if Instant::now() + SETTLE_POLL < deadline => refusal,
             Err(error) => return Err(error),
             Ok(_) => {
                 shown(service, |state| state.recoveries.len() > before).await;
                 return Ok(());
             }
-        }
+        };
+        sleep(SETTLE_POLL).await;
         let now = partitions(&find(service, deadline).await?.1);
+        // The reports can take the rest of the time. A command sent now would be applied, but reported as unknown.
+        if Instant::now() >= deadline {
+            return Err(refusal.into());
+        }
         if now.len() != wanted.len() {
             return Err(CommandError::Malformed {
                 reason: "nodes came or went during the recovery: run `kvctl recover` again"

@@ -234,7 +234,10 @@ impl Registrar {
                 Ok(ClusterOutcome::Refused(refusal)) => return RegistrationState::Refused(refusal),
                 // The view will tell.
                 Ok(
-                    ClusterOutcome::Done | ClusterOutcome::Truncate(_) | ClusterOutcome::Planned(_),
+                    ClusterOutcome::Done
+                    | ClusterOutcome::Truncate(_)
+                    | ClusterOutcome::Planned(_)
+                    | ClusterOutcome::Unknown,
                 ) => {
                     return RegistrationState::Asking;
                 }

@@ -4,12 +4,16 @@
 //! the whole table once, if anything changed.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use arc_swap::{ArcSwap, Guard};
 use kvcore::GroupId;
 use kvcore::read_gate::ReadGate;
 use placement::{NodeId, PartitionId};
+use tokio::sync::broadcast;
+
+/// Notifications that a subscriber may fall behind by. Beyond that, it checks all of its replicas.
+const APPLIED_BACKLOG_MAX: usize = 1024;
 
 /// One group as this node knows it.
 #[derive(Clone, Debug, Default)]
@@ -135,9 +139,15 @@ impl Groups {
 #[derive(Clone, Debug, Default)]
 pub struct GroupTable {
     current: Arc<ArcSwap<Groups>>,
+    applied: Arc<OnceLock<broadcast::Sender<PartitionId>>>,
 }
 
 impl GroupTable {
+    /// Reports the replicas that advance after [`ReadGate::watch_applied`].
+    pub(crate) fn subscribe_applied(&self) -> broadcast::Receiver<PartitionId> {
+        self.applied.get_or_init(|| broadcast::Sender::new(APPLIED_BACKLOG_MAX)).subscribe()
+    }
+
     /// The table as last published.
     #[must_use]
     pub fn load(&self) -> Guard<Arc<Groups>> {
@@ -184,6 +194,13 @@ impl GroupWriter {
 
     pub(crate) fn leader_changed(&mut self, group: GroupId, leader: Option<NodeId>, here: bool) {
         self.change(group, |entry| (entry.leader, entry.leads_here) = (leader, here));
+    }
+
+    pub(crate) fn applied(&self, partition: PartitionId) {
+        if let Some(applied) = self.table.applied.get() {
+            // The watch may have ended.
+            let _ = applied.send(partition);
+        }
     }
 
     /// Shows the table to readers, if it changed.

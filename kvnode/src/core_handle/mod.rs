@@ -6,6 +6,7 @@
 mod budget;
 pub mod groups;
 mod inbox;
+mod peer_input;
 mod reply;
 
 use std::sync::Arc;
@@ -25,9 +26,11 @@ use tokio::sync::oneshot;
 
 use crate::identity::admission::CoreInbox;
 use crate::pacer::Pacer;
+use crate::runtime::memory::{Memory, Permit, Purpose};
 
 pub use budget::{Budget, Reservation};
 pub use inbox::Inbox;
+use peer_input::PeerInput;
 pub(crate) use reply::refusal_of;
 pub use reply::{Answered, ReplyTo};
 
@@ -35,21 +38,20 @@ pub use reply::{Answered, ReplyTo};
 const INPUTS_MAX: usize = 16 << 10;
 /// Inputs that may wait for a shard before a client's request is refused.
 const INPUTS_BEFORE_CLIENTS_MAX: usize = INPUTS_MAX / 2;
-/// Bytes of commands that may be on their way through the core, from queue to answer.
-const COMMAND_BYTES_MAX: usize = 256 << 20;
 /// Pause between attempts to hand over an event that must not be lost.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
 /// What a shard's thread takes from its queue.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "nearly every input is an event")]
 pub enum Input {
     /// Something that happened.
     Event(Event<ReplyTo>),
+    /// Messages of a peer, with the memory of their entries.
+    Entries(Event<ReplyTo>, Permit),
     /// Somebody wants to know how the replicas are.
     Summaries(oneshot::Sender<Vec<GroupSummary>>),
-    /// Somebody wants to know how many turns have driven a group, and how many replicas are awake.
-    Activity(oneshot::Sender<(u64, usize)>),
+    /// Somebody wants to know what the shard is doing.
+    Activity(oneshot::Sender<Activity>),
     /// Somebody wants to know how the copies are to replicas of groups that are led here.
     Copies(oneshot::Sender<Vec<(GroupId, ReplicaId, CopyState)>>),
     /// Somebody wants to know what the core has measured.
@@ -58,12 +60,25 @@ pub enum Input {
     Stop,
 }
 
+/// What the core is doing.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Activity {
+    /// Turns that have driven a group.
+    pub busy_turns: u64,
+    /// Replicas that are awake.
+    pub awake: usize,
+    /// Bytes of log that are kept on disk for replicas that are behind.
+    pub retained_log_bytes: u64,
+}
+
 /// Hands events to the core. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct CoreHandle {
     shards: Shards,
     inboxes: Arc<[Inbox]>,
     budget: Budget,
+    memory: Memory,
+    peer_input: PeerInput,
     refused: Counter,
     dropped: Counter,
 }
@@ -71,11 +86,13 @@ pub struct CoreHandle {
 impl CoreHandle {
     /// A handle for a node with so many shards.
     #[must_use]
-    pub fn new(shards: Shards) -> Self {
+    pub fn new(shards: Shards, memory: Memory) -> Self {
         Self {
             shards,
             inboxes: shards.all().map(|_| Inbox::default()).collect(),
-            budget: Budget::new(COMMAND_BYTES_MAX),
+            budget: Budget::new(memory.pool(Purpose::Writes).clone()),
+            peer_input: PeerInput::new(memory.pool(Purpose::PeerInput).clone()),
+            memory,
             refused: counter!("ringkv_core_requests_refused_total"),
             dropped: counter!("ringkv_core_messages_dropped_total"),
         }
@@ -85,6 +102,12 @@ impl CoreHandle {
     #[must_use]
     pub fn shards(&self) -> Shards {
         self.shards
+    }
+
+    /// The node's memory budget.
+    #[must_use]
+    pub fn memory(&self) -> &Memory {
+        &self.memory
     }
 
     /// The queue from which a shard's thread takes.
@@ -149,9 +172,15 @@ impl CoreHandle {
 
     /// Hands over messages of another node's core; they are dropped if there is no room.
     pub fn messages(&self, from: NodeId, messages: Vec<PeerMessage>) {
-        self.offer(Event::Peer { from, messages }, INPUTS_MAX, |_, event| {
-            if let Event::Peer { from: _, messages } = event {
-                self.dropped.increment(messages.len() as u64);
+        self.shards.route(Event::Peer { from, messages }, |shard, mut event| {
+            let Event::Peer { from: _, messages } = &mut event else { return };
+            let count = messages.len() as u64;
+            let input = match self.peer_input.admit(messages) {
+                Some(permit) => Input::Entries(event, permit),
+                None => Input::Event(event),
+            };
+            if self.inbox(shard).offer(input, INPUTS_MAX).is_some() {
+                self.dropped.increment(count);
             }
         });
     }
@@ -196,10 +225,14 @@ impl CoreHandle {
         all
     }
 
-    /// How many turns have driven a group, and how many replicas are awake.
-    pub async fn activity(&self) -> (u64, usize) {
+    /// What all shards are doing.
+    pub async fn activity(&self) -> Activity {
         let all = self.ask(Input::Activity).await.into_iter();
-        all.fold((0, 0), |sum, (turns, awake)| (sum.0 + turns, sum.1 + awake))
+        all.fold(Activity::default(), |sum, it| Activity {
+            busy_turns: sum.busy_turns + it.busy_turns,
+            awake: sum.awake + it.awake,
+            retained_log_bytes: sum.retained_log_bytes + it.retained_log_bytes,
+        })
     }
 
     /// The copies to replicas of groups that are led here; empty if the core has stopped.
@@ -280,6 +313,7 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         | Event::HandOver
         | Event::Misrouted { .. }
         | Event::DiskRoom(_)
+        | Event::DiskHeadroom(_)
         | Event::DataUnreadable { .. }
         | Event::ReplaceData { .. }
         | Event::WallClock { .. }

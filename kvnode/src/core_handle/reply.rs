@@ -44,7 +44,10 @@ impl ReplyTo {
     /// Answers; `epoch` is the one in force.
     pub fn answer(self, reply: Reply, epoch: Epoch, spent: Option<WriteTimings>) {
         // Who hears of the end may send the next one at once.
-        drop(self.reservation);
+        match self.reservation {
+            Some(reservation) if matches!(reply, Reply::Written(_)) => reservation.complete(),
+            unwritten => drop(unwritten),
+        }
         match self.destination {
             // A task that gave up does not mind.
             Destination::Task(sender) => drop(sender.send((reply, spent))),

@@ -1,7 +1,7 @@
 //! Threads for the work of the core that may wait for the disk: short reads on one, measuring snapshots and
 //! sweeps on another, digests on a third and those that nothing waits for on a fourth, so that a follower that
-//! lags does not wait behind a copy, nor a move behind a scrub. All but the first run at low priority. A fifth
-//! starts the compactions that RocksDB does not start by itself.
+//! lags does not wait behind a copy, nor a move behind a scrub. Two more start the compactions that RocksDB does
+//! not start by itself, of the data and of the Raft logs. The pacer limits the long work.
 //!
 //! The queues need no bound of their own: the core has at most one fetch and one build under way for
 //! each group, one sweep for each generation that ends, and of digests only each group's newest counts.
@@ -20,12 +20,11 @@ use kvcore::snapshot::BuiltSnapshot;
 use kvcore::{Event, Generation, GroupId, LogIndex, SnapshotId};
 use placement::{NodeId, PartitionBits, PartitionId};
 use storage::snapshot::{BuildError, Snapshots};
-use storage::{Compactor, Database, DiskGuard, ReadPoint, chain, store_failed};
+use storage::{Compactor, Database, DiskGuard, LogCompactor, ReadPoint, chain, store_failed};
 
 use crate::core_handle::CoreHandle;
 use crate::observability::log_once::LogOnce;
 use crate::runtime::fatal::AbortOnPanic;
-use crate::runtime::threads::lower_priority;
 
 /// Work that may wait for the disk.
 #[derive(Debug)]
@@ -62,8 +61,8 @@ pub(super) struct Background {
     bulk: Lane,
     verify: Lane,
     scrub: Lane,
-    /// It takes no jobs.
-    _compactor: Lane,
+    /// They take no jobs.
+    _compactors: [Lane; 2],
     database: Database,
     newest_digests: NewestDigests,
 }
@@ -92,14 +91,13 @@ pub(super) struct Workshop {
 const TIDY_AFTER: Duration = Duration::from_secs(2);
 /// It waits at the most this long.
 const TIDY_WITHIN: Duration = Duration::from_secs(30);
+/// The same two times on a disk that is short of space, where the next snapshot may need the space.
+const SHORT_TIDY_AFTER: Duration = Duration::from_millis(200);
+const SHORT_TIDY_WITHIN: Duration = Duration::from_secs(1);
 
 /// How often it is checked whether a compaction is due, and the same while the store does not change.
 const COMPACTOR_POLL: Duration = Duration::from_millis(250);
 const IDLE_POLL: Duration = Duration::from_secs(1);
-
-/// Snapshots and sweeps take what others leave. Somebody waits for digests, with a patience that ends.
-const BULK_NICENESS: i32 = 19;
-const VERIFY_NICENESS: i32 = 5;
 
 /// The sub-range in which a corrupted digest differs.
 const CORRUPTED_SUB_RANGE: usize = 7;
@@ -117,22 +115,17 @@ impl Background {
         let readers = workshop.clone();
         let log = Lane::spawn("log-reader", move |jobs| readers.work(jobs))?;
         let verifiers = workshop.clone();
-        let verify = Lane::spawn("verify", move |jobs| {
-            lower_priority(VERIFY_NICENESS);
-            verifiers.work(jobs);
-        })?;
+        let verify = Lane::spawn("verify", move |jobs| verifiers.work(jobs))?;
         let scrubbers = workshop.clone();
-        let scrub = Lane::spawn("scrub", move |jobs| {
-            lower_priority(BULK_NICENESS);
-            scrubbers.work(jobs);
-        })?;
-        let (compactors, database) = (workshop.clone(), workshop.database.clone());
-        let _compactor = Lane::spawn("compactor", move |jobs| compactors.compact(jobs))?;
-        let bulk = Lane::spawn("bulk", move |jobs| {
-            lower_priority(BULK_NICENESS);
-            workshop.work_and_tidy(jobs);
-        })?;
-        Ok(Self { stopping, log, bulk, verify, scrub, _compactor, database, newest_digests })
+        let scrub = Lane::spawn("scrub", move |jobs| scrubbers.work(jobs))?;
+        let (data, logs) = (workshop.clone(), workshop.clone());
+        let _compactors = [
+            Lane::spawn("compactor", move |jobs| data.compact_data(jobs))?,
+            Lane::spawn("log-compactor", move |jobs| logs.compact_logs(jobs))?,
+        ];
+        let database = workshop.database.clone();
+        let bulk = Lane::spawn("bulk", move |jobs| workshop.work_and_tidy(jobs))?;
+        Ok(Self { stopping, log, bulk, verify, scrub, _compactors, database, newest_digests })
     }
 
     pub fn start(&self, job: Job) {
@@ -211,8 +204,12 @@ impl Workshop {
             if self.database.has_deleted() {
                 deleted_at.get_or_insert_with(Instant::now);
             }
+            let (after, within) = match self.database.is_short_of_space() {
+                true => (SHORT_TIDY_AFTER, SHORT_TIDY_WITHIN),
+                false => (TIDY_AFTER, TIDY_WITHIN),
+            };
             let job = match deleted_at {
-                Some(_) => jobs.recv_timeout(TIDY_AFTER),
+                Some(_) => jobs.recv_timeout(after),
                 None => jobs.recv().map_err(|_| RecvTimeoutError::Disconnected),
             };
             let is_quiet = matches!(job, Err(RecvTimeoutError::Timeout));
@@ -221,7 +218,7 @@ impl Workshop {
                 Ok(_) | Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            if deleted_at.is_some_and(|at: Instant| is_quiet || at.elapsed() >= TIDY_WITHIN) {
+            if deleted_at.is_some_and(|at: Instant| is_quiet || at.elapsed() >= within) {
                 deleted_at = None;
                 let mut is_first = true;
                 self.database.reclaim_deleted(|| {
@@ -232,15 +229,26 @@ impl Workshop {
         }
     }
 
-    /// Runs the compactions that are due, until the queue is closed.
-    fn compact(&self, jobs: &Receiver<Job>) {
+    fn compact_data(&self, jobs: &Receiver<Job>) {
         let mut compactor = Compactor::new(self.database.clone(), Arc::clone(&self.disk));
-        let (mut pause, mut changes) = (COMPACTOR_POLL, 0);
-        while let Err(RecvTimeoutError::Timeout) = jobs.recv_timeout(pause) {
+        self.poll(jobs, || {
             for (partition, reason) in compactor.step(Instant::now()) {
                 let group = GroupId::of_partition(partition);
                 self.core.tell(Event::DataUnreadable { group, reason });
             }
+        });
+    }
+
+    fn compact_logs(&self, jobs: &Receiver<Job>) {
+        let mut compactor = LogCompactor::new(self.database.clone(), Arc::clone(&self.disk));
+        self.poll(jobs, || compactor.step(Instant::now()));
+    }
+
+    /// Calls `step` regularly, until the queue is closed.
+    fn poll(&self, jobs: &Receiver<Job>, mut step: impl FnMut()) {
+        let (mut pause, mut changes) = (COMPACTOR_POLL, 0);
+        while let Err(RecvTimeoutError::Timeout) = jobs.recv_timeout(pause) {
+            step();
             let is_idle = std::mem::replace(&mut changes, self.database.changes()) == changes;
             pause = if is_idle { IDLE_POLL } else { COMPACTOR_POLL };
         }

@@ -178,6 +178,7 @@ impl Executor {
             }
             Effect::RecoveryIgnored(recovery) => self.admissions.ignored(&recovery, &self.view),
             Effect::Fenced(fence) => self.admissions.fence(fence, "a peer", &self.view),
+            Effect::Applied { partition } => self.groups.applied(partition),
             Effect::DataReplaced { group } => self.alarms.data_replaced(group),
             Effect::DifferenceOver { group } => self.alarms.difference_over(group),
             Effect::Alarm(alarm) => {

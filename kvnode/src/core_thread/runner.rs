@@ -9,9 +9,10 @@ use storage::StoreHandle;
 use tokio::sync::oneshot;
 
 use super::effects::Executor;
-use crate::core_handle::{Input, ReplyTo};
+use crate::core_handle::{Activity, Input, ReplyTo};
 use crate::runtime::clock;
 use crate::runtime::fatal::AbortOnPanic;
+use crate::runtime::memory::{Permit, Purpose};
 
 /// Inputs handled in one turn: enough to share a sync widely, few enough that no turn is long.
 const INPUTS_PER_TURN_MAX: usize = 4096;
@@ -42,7 +43,9 @@ impl Runner {
         let turn_seconds = histogram!("ringkv_core_turn_seconds");
         let turn_events = histogram!("ringkv_core_events_per_turn");
         let mut next_clock_reading = clock::now();
-        while self.gather(&mut inputs, &mut events) {
+        let mut permits = Vec::new();
+        let mut log_memory = self.executor.core.memory().pool(Purpose::Log).charge(0);
+        while self.gather(&mut inputs, &mut events, &mut permits) {
             let began = clock::now();
             turn_events.record(events.len() as f64);
             if self.shard == 0 && began >= next_clock_reading {
@@ -53,6 +56,11 @@ impl Runner {
             if let Err(error) = self.core.turn(began, &mut events, &mut store, &mut effects) {
                 store.fail(&error);
             }
+            // A shard that is paused has left its events for later.
+            if events.is_empty() {
+                permits.clear();
+            }
+            log_memory.resize(usize::try_from(self.core.log_memory_bytes()).unwrap_or(usize::MAX));
             self.executor.carry_out(&mut effects, &mut store);
             if has_synced {
                 self.executor.sync.check_in(self.shard);
@@ -69,7 +77,12 @@ impl Runner {
 
     /// Waits until something happened or the core wants a turn, and takes what there is; `false` when the thread is to
     /// end.
-    fn gather(&self, inputs: &mut Vec<Input>, events: &mut Vec<Event<ReplyTo>>) -> bool {
+    fn gather(
+        &self,
+        inputs: &mut Vec<Input>,
+        events: &mut Vec<Event<ReplyTo>>,
+        permits: &mut Vec<Permit>,
+    ) -> bool {
         let (core, now) = (&self.core, clock::now());
         let wait = if self.booted.is_some() { Duration::ZERO } else { core.next_wake().since(now) };
         let inbox = self.executor.core.inbox(self.shard);
@@ -77,9 +90,17 @@ impl Runner {
         for input in inputs.drain(..) {
             match input {
                 Input::Event(event) => events.push(event),
+                Input::Entries(event, permit) => {
+                    events.push(event);
+                    permits.push(permit);
+                }
                 // Whoever asked and left does not mind.
                 Input::Summaries(reply) => drop(reply.send(core.summaries())),
-                Input::Activity(reply) => drop(reply.send((core.busy_turns(), core.awake()))),
+                Input::Activity(reply) => drop(reply.send(Activity {
+                    busy_turns: core.busy_turns(),
+                    awake: core.awake(),
+                    retained_log_bytes: core.retained_log_bytes(),
+                })),
                 Input::Copies(reply) => drop(reply.send(core.copies())),
                 Input::Vitals(reply) => drop(reply.send(core.vitals(clock::now()))),
                 Input::Stop => return false,

@@ -6,4 +6,5 @@ pub mod limits;
 pub(crate) mod quotas;
 pub(crate) mod reading;
 pub mod rejection;
+pub(crate) mod response_memory;
 pub mod state;

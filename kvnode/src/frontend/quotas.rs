@@ -1,26 +1,59 @@
 //! Quotas for client requests, mainly of memory: the node's total, and each client's share.
+//!
+//! Only a request that holds no memory waits for memory, in arrival order, so requests cannot deadlock. A request that
+//! already holds memory, or has already taken effect, may overdraw the quota by half. Small requests do not wait behind
+//! large ones.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::Instant;
 
 use kvapi::batch::BATCH_BYTES_MAX;
 use kvcore::cluster::AccessTokenId;
+use tokio::sync::Notify;
+use tokio::time::timeout_at;
 
-use super::limits::ClientLimits;
+use super::limits::{ClientLimits, LARGE_ANSWER_BYTES};
 
 /// Whoever has one token uses at most this part of what there is, so that nobody alone keeps the others out.
 const PART_OF_TOKEN: usize = 2;
 /// One connection uses at most this part.
 const PART_OF_CONNECTION: usize = 8;
 
-/// A number of things that may be in use together. Nobody waits for one: who gets none is told so.
+/// A number of things that may be in use together.
 #[derive(Debug)]
 pub struct Quota {
     used: AtomicUsize,
     max: usize,
     /// What is used here is used there as well.
     whole: Option<Arc<Quota>>,
+    /// The number of requests in the queue.
+    waiting: AtomicUsize,
+    /// Held by the request at the head of the queue. The mutex is fair.
+    queue: tokio::sync::Mutex<()>,
+    released: Notify,
+}
+
+/// The rule by which a request is admitted.
+#[derive(Clone, Copy, Debug)]
+enum Admission {
+    /// Within the limit.
+    Strict,
+    /// As `Head`, if the queue is empty.
+    InOrder,
+    /// Within the limit, or any size if the quota is almost unused.
+    Head,
+    /// Up to half above the limit.
+    Overdraft,
+    /// A little more than an overdraft, so that large requests cannot block small ones.
+    Small,
+}
+
+impl Admission {
+    fn unless_small(self, bytes: usize) -> Self {
+        if bytes < LARGE_ANSWER_BYTES { Self::Small } else { self }
+    }
 }
 
 /// A part of a [`Quota`], given back when dropped.
@@ -35,31 +68,66 @@ impl Quota {
     /// A quota of this many.
     #[must_use]
     pub fn new(max: usize) -> Arc<Self> {
-        Arc::new(Self { used: AtomicUsize::new(0), max, whole: None })
+        Self::within(None, max)
     }
 
     /// A quota within this one.
     fn part(self: &Arc<Self>, max: usize) -> Arc<Self> {
-        Arc::new(Self { used: AtomicUsize::new(0), max, whole: Some(Arc::clone(self)) })
+        Self::within(Some(Arc::clone(self)), max)
     }
 
-    fn add(&self, count: usize) -> bool {
-        let fits = |used: usize| used.checked_add(count).filter(|sum| *sum <= self.max);
-        if self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).is_err() {
+    fn within(whole: Option<Arc<Self>>, max: usize) -> Arc<Self> {
+        let (used, waiting, queue, released) = Default::default();
+        Arc::new(Self { used, max, whole, waiting, queue, released })
+    }
+
+    fn add(&self, count: usize, admission: Admission) -> bool {
+        if !self.add_here(count, admission) {
             return false;
         }
-        let fits_whole = self.whole.as_ref().is_none_or(|whole| whole.add(count));
+        let fits_whole = self.whole.as_ref().is_none_or(|whole| whole.add(count, admission));
         if !fits_whole {
-            self.used.fetch_sub(count, Ordering::Relaxed);
+            self.subtract_here(count);
         }
         fits_whole
     }
 
+    fn add_here(&self, count: usize, admission: Admission) -> bool {
+        let (max, little) = (self.max, self.max / 16);
+        let fits = |used: usize| {
+            let sum = used.checked_add(count)?;
+            let excess = sum.saturating_sub(max);
+            let fits = match admission {
+                Admission::Strict => excess == 0,
+                Admission::InOrder if self.waiting.load(Ordering::SeqCst) > 0 => false,
+                Admission::InOrder | Admission::Head => excess == 0 || used <= little,
+                Admission::Overdraft => excess <= max / 2 || used <= little,
+                Admission::Small => excess <= max / 2 + little,
+            };
+            fits.then_some(sum)
+        };
+        self.used.fetch_update(Ordering::SeqCst, Ordering::SeqCst, fits).is_ok()
+    }
+
     fn subtract(&self, count: usize) {
-        self.used.fetch_sub(count, Ordering::Relaxed);
+        self.subtract_here(count);
         if let Some(whole) = &self.whole {
             whole.subtract(count);
         }
+    }
+
+    fn subtract_here(&self, count: usize) {
+        self.used.fetch_sub(count, Ordering::SeqCst);
+        if self.waiting.load(Ordering::SeqCst) > 0 {
+            self.released.notify_waiters();
+        }
+    }
+
+    /// Whether a request waits for this quota, or for a quota that contains it.
+    #[must_use]
+    pub fn is_contended(&self) -> bool {
+        self.waiting.load(Ordering::Relaxed) > 0
+            || self.whole.as_ref().is_some_and(|whole| whole.is_contended())
     }
 
     /// How many are in use.
@@ -70,25 +138,129 @@ impl Quota {
 
     /// Takes a share; none if it does not fit.
     pub fn take(self: &Arc<Self>, count: usize) -> Option<Share> {
-        let mut share = Share { quota: Arc::clone(self), count: 0 };
+        let mut share = self.empty_share();
         share.grow(count).then_some(share)
+    }
+
+    /// A share of nothing, which can grow.
+    pub fn empty_share(self: &Arc<Self>) -> Share {
+        Share { quota: Arc::clone(self), count: 0 }
+    }
+
+    /// Reserves memory if that needs no waiting.
+    pub fn try_reserve(self: &Arc<Self>, bytes: usize) -> Option<Share> {
+        let mut share = self.empty_share();
+        share.try_resize(bytes).then_some(share)
+    }
+
+    /// Reserves memory, and waits for it until the deadline. The caller must hold no other large share of this quota.
+    pub async fn reserve(self: &Arc<Self>, bytes: usize, deadline: Instant) -> Option<Share> {
+        if let Some(share) = self.try_reserve(bytes) {
+            return Some(share);
+        }
+        Box::pin(timeout_at(deadline.into(), self.wait(bytes))).await.ok()
+    }
+
+    /// Queues at the smallest quota first, so that a client at its own limit does not block the others.
+    async fn wait(self: &Arc<Self>, bytes: usize) -> Share {
+        let mut partials = Vec::new();
+        let mut next: Option<&Self> = Some(&**self);
+        while let Some(quota) = next {
+            quota.wait_here(bytes).await;
+            partials.push(Partial { quota, bytes });
+            next = quota.whole.as_deref();
+        }
+        // The share owns the bytes from here on.
+        for partial in &mut partials {
+            partial.bytes = 0;
+        }
+        Share { quota: Arc::clone(self), count: bytes }
+    }
+
+    async fn wait_here(&self, bytes: usize) {
+        self.waiting.fetch_add(1, Ordering::SeqCst);
+        let _waiting = Waiting(self);
+        let _head = self.queue.lock().await;
+        loop {
+            let released = self.released.notified();
+            if self.add_here(bytes, Admission::Head) {
+                return;
+            }
+            released.await;
+        }
+    }
+}
+
+/// Counts a request until it leaves a queue.
+struct Waiting<'a>(&'a Quota);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.waiting.fetch_sub(1, Ordering::SeqCst);
+    }
+}
+
+/// Bytes of one quota, held by a request that still waits for the quota that contains it.
+struct Partial<'a> {
+    quota: &'a Quota,
+    bytes: usize,
+}
+
+impl Drop for Partial<'_> {
+    fn drop(&mut self) {
+        self.quota.subtract_here(self.bytes);
     }
 }
 
 impl Share {
+    /// Its size.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.count
+    }
+
+    /// Whether another request waits for its quota.
+    #[must_use]
+    pub fn is_contended(&self) -> bool {
+        self.quota.is_contended()
+    }
+
     /// Makes the share larger; false, and unchanged, if that does not fit.
     pub fn grow(&mut self, count: usize) -> bool {
-        let grown = self.quota.add(count);
-        if grown {
-            self.count += count;
+        self.resize(self.count.saturating_add(count), Admission::Strict)
+    }
+
+    /// Changes its size if that needs no waiting.
+    pub fn try_resize(&mut self, bytes: usize) -> bool {
+        self.resize(bytes, Admission::InOrder.unless_small(bytes))
+    }
+
+    /// Changes its size, ahead of the queue and up to half above the limit.
+    pub fn overdraw_to(&mut self, bytes: usize) -> bool {
+        self.resize(bytes, Admission::Overdraft.unless_small(bytes))
+    }
+
+    /// Releases what it holds beyond this size.
+    pub fn shrink_to(&mut self, count: usize) {
+        if count < self.count {
+            self.quota.subtract(self.count - count);
+            self.count = count;
         }
-        grown
+    }
+
+    fn resize(&mut self, count: usize, admission: Admission) -> bool {
+        self.shrink_to(count);
+        let fits = count == self.count || self.quota.add(count - self.count, admission);
+        if fits {
+            self.count = count;
+        }
+        fits
     }
 }
 
 impl Drop for Share {
     fn drop(&mut self) {
-        self.quota.subtract(self.count);
+        self.shrink_to(0);
     }
 }
 
@@ -138,6 +310,20 @@ impl Quotas {
 #[derive(Debug, Default)]
 pub struct ConnectionQuotas(OnceLock<(Option<AccessTokenId>, Arc<Quotas>)>);
 
+impl ConnectionQuotas {
+    /// The connection's own quotas, if it has any.
+    #[must_use]
+    pub fn get(&self) -> Option<&Quotas> {
+        self.0.get().map(|(_, quotas)| &**quotas)
+    }
+
+    /// The bytes of responses that count against the connection's own quota.
+    #[must_use]
+    pub fn response_bytes(&self) -> usize {
+        self.get().map_or(0, |quotas| quotas.answers.used())
+    }
+}
+
 /// What there is, and who uses which part.
 #[derive(Debug)]
 pub struct ClientQuotas {
@@ -185,9 +371,43 @@ impl ClientQuotas {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt;
+
     use super::*;
 
     const BATCHES: usize = 20;
+    const MIB: usize = 1 << 20;
+
+    fn later() -> Instant {
+        Instant::now() + Duration::from_secs(60)
+    }
+
+    #[tokio::test]
+    async fn large_requests_wait_in_order_and_small_ones_pass() {
+        let quota = Quota::new(4 * MIB);
+        let held = quota.try_reserve(3 * MIB).unwrap();
+        let mut oversized = Box::pin(quota.reserve(5 * MIB, later()));
+        assert!(oversized.as_mut().now_or_never().is_none());
+        assert!(held.is_contended() && quota.try_reserve(MIB).is_none());
+        let _small = quota.try_reserve(100).unwrap();
+        drop(held);
+        assert_eq!(oversized.await.unwrap().count(), 5 * MIB);
+        assert_eq!((quota.used(), quota.is_contended()), (100, false));
+    }
+
+    #[tokio::test]
+    async fn a_client_at_its_own_limit_blocks_no_other_and_a_cancelled_wait_holds_nothing() {
+        let whole = Quota::new(4 * MIB);
+        let (greedy, other) = (whole.part(2 * MIB), whole.part(4 * MIB));
+        let _held = greedy.try_reserve(2 * MIB).unwrap();
+        let mut more = Box::pin(greedy.reserve(MIB, later()));
+        assert!(more.as_mut().now_or_never().is_none());
+        assert!(other.try_reserve(MIB).is_some());
+        assert!(other.reserve(3 * MIB, later()).now_or_never().is_none());
+        assert_eq!((other.used(), whole.used(), whole.is_contended()), (0, 2 * MIB, false));
+    }
 
     fn quotas() -> ClientQuotas {
         let bodies_bytes_max = BATCH_BYTES_MAX * BATCHES;

@@ -198,7 +198,7 @@ impl Admissions {
             admitted: admitted.as_ref().map(|it| it.incarnation),
             has_majority: view.is_some_and(|view| has_majority(&view.state, here, is_connected)),
             recoveries: view.map(|view| view.state.refoundings()).unwrap_or_default(),
-            decisions: self.0.starts.decisions.clone(),
+            decisions: self.0.starts.decisions.for_peers(),
         };
         (introduction, admitted)
     }

@@ -43,7 +43,7 @@ impl Fenced {
                     recovery(it)
                 )
             }
-            Fence::LeftOut { recovery: it, partitions } => {
+            Fence::LeftOut { recovery: it, partitions, .. } => {
                 format!(
                     "This node has {} that {} did not include, with writes that may exist nowhere else",
                     replicas(partitions),
@@ -145,7 +145,7 @@ pub(crate) fn of_peer(fence: &Fence, peer: &str, view: &ViewHandle) -> (Notice, 
         Fence::Rejected { why: Rejection::Outvoted, .. } => {
             duplicate("it belongs to a copy of this cluster")
         }
-        Fence::LeftOut { recovery, partitions } => {
+        Fence::LeftOut { recovery, partitions, .. } => {
             let (replicas, recovery) = (replicas(partitions), describe_recovery(recovery, view));
             let detail = format!(
                 "{peer} has stopped with {replicas} that {recovery} did not include; its log says how to save them"

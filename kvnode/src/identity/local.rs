@@ -9,6 +9,7 @@ use placement::NodeId;
 use tokio::sync::watch;
 
 use super::admission::Admissions;
+use crate::runtime::memory::Memory;
 use crate::tls::Credentials;
 use crate::view::ViewHandle;
 
@@ -19,6 +20,7 @@ pub struct LocalNode {
     view: ViewHandle,
     credentials: Option<Credentials>,
     admissions: Admissions,
+    memory: Memory,
 }
 
 #[derive(Debug)]
@@ -42,6 +44,7 @@ impl LocalNode {
             view,
             credentials: None,
             admissions: Admissions::default(),
+            memory: Memory::default(),
         };
         if let Some(cluster) = cluster {
             local.belongs_to(cluster);
@@ -59,6 +62,18 @@ impl LocalNode {
     #[must_use]
     pub fn with_admissions(self, admissions: Admissions) -> Self {
         Self { admissions, ..self }
+    }
+
+    /// The same node, with this memory budget.
+    #[must_use]
+    pub fn with_memory(self, memory: Memory) -> Self {
+        Self { memory, ..self }
+    }
+
+    /// The node's memory budget.
+    #[must_use]
+    pub fn memory(&self) -> &Memory {
+        &self.memory
     }
 
     /// Its incarnation, and those of its peers.

@@ -5,16 +5,18 @@ use std::time::{Duration, Instant};
 
 use kvcore::Event;
 use kvcore::flow::Pressure;
+use kvcore::flow::log_space::DiskHeadroom;
 use kvcore::message::DiskRoom;
 use metrics::gauge;
 use storage::{Database, DiskGuard};
 use tokio::sync::watch;
 
-use crate::core_handle::CoreHandle;
+use crate::core_handle::{Activity, CoreHandle};
 use crate::observability::log_once::LogOnce;
 use crate::rate_limits::Limiter;
 use crate::router::Router;
 use crate::runtime::clock::next_second;
+use crate::runtime::memory::{Memory, Purpose};
 use crate::snapshot::SnapshotSource;
 use crate::status::node_report::{Reporter, ReporterParts};
 
@@ -24,6 +26,8 @@ const HOUSEKEEPING: Duration = Duration::from_secs(1);
 const SUMMARIES_AGE_MAX: Duration = Duration::from_secs(10);
 /// How often it is looked how full the disk is: a fast one takes a hundred MiB in that time.
 const DISK_POLL: Duration = Duration::from_millis(100);
+/// The core hears of the free space again when it has changed by this part.
+const HEADROOM_STEP_ONE_IN: u64 = 32;
 
 /// Notices when the node is first ready, also if nobody probes it then.
 pub(super) async fn await_readiness(router: Arc<Router>) {
@@ -41,18 +45,21 @@ pub(super) async fn watch_disk(
 ) {
     let checks = LogOnce::default();
     let mut told = DiskRoom::Enough;
+    let mut told_spare = None;
     loop {
         let (disk, database) = (Arc::clone(&disk), database.clone());
         let look = move || {
-            let room = disk.check(database.unflushed_bytes())?;
+            let unflushed = database.unflushed_bytes();
+            let (room, headroom) = (disk.check(unflushed)?, disk.headroom(unflushed)?);
             if room != DiskRoom::Enough {
                 database.free_log_files(disk.reserve() / 8, disk.space()?.available);
             }
-            Ok::<_, std::io::Error>(room)
+            Ok::<_, std::io::Error>((room, headroom))
         };
         match tokio::task::spawn_blocking(look).await {
-            Ok(Ok(room)) => {
+            Ok(Ok((room, headroom))) => {
                 checks.succeeded(&());
+                report_headroom(headroom, &mut told_spare, &core).await;
                 if room != told {
                     core.deliver(Event::DiskRoom(room)).await;
                     if room < told {
@@ -68,6 +75,15 @@ pub(super) async fn watch_disk(
             Err(_interrupted) => return,
         }
         pause(&mut synced, told == DiskRoom::Enough).await;
+    }
+}
+
+async fn report_headroom(headroom: DiskHeadroom, reported: &mut Option<u64>, core: &CoreHandle) {
+    let spare = headroom.spare_bytes;
+    if reported.is_none_or(|it| it.abs_diff(spare) > it / HEADROOM_STEP_ONE_IN) {
+        *reported = Some(spare);
+        gauge!("ringkv_log_retained_limit_bytes").set(headroom.log_budget() as f64);
+        core.deliver(Event::DiskHeadroom(headroom)).await;
     }
 }
 
@@ -117,7 +133,9 @@ pub(super) async fn keep_house(router: Arc<Router>, reporter: Reporter, snapshot
         if tokio::task::spawn_blocking(move || store.publish_stats()).await.is_err() {
             return;
         }
-        let (busy_turns, awake) = core.activity().await;
+        let Activity { busy_turns, awake, retained_log_bytes } = core.activity().await;
+        gauge!("ringkv_log_retained_bytes").set(retained_log_bytes as f64);
+        publish_memory(core.memory());
         gauge!("ringkv_replicas_awake").set(awake as f64);
         if noted.0 != Some(busy_turns) || noted.1.elapsed() >= SUMMARIES_AGE_MAX {
             noted = (Some(busy_turns), Instant::now());
@@ -128,6 +146,14 @@ pub(super) async fn keep_house(router: Arc<Router>, reporter: Reporter, snapshot
         router.store().listings.tidy();
         core.hint(Event::Misrouted { per_mille: router.take_misrouted_per_mille() });
         next_second().await;
+    }
+}
+
+fn publish_memory(memory: &Memory) {
+    for purpose in Purpose::ALL {
+        let (pool, name) = (memory.pool(purpose), purpose.name());
+        gauge!("ringkv_memory_used_bytes", "pool" => name).set(pool.used() as f64);
+        gauge!("ringkv_memory_limit_bytes", "pool" => name).set(pool.limit() as f64);
     }
 }
 

@@ -48,8 +48,11 @@ use crate::observability::logging;
 use crate::observability::traffic::Traffic;
 use crate::rate_limits::Limiter;
 use crate::replica::scan::Listings;
+use crate::replica::scripts::Scripts;
 use crate::replica::store::LocalStore;
+use crate::replica::transactions::TransactionQueues;
 use crate::router::Router;
+use crate::runtime::memory::{Memory, Purpose};
 use crate::runtime::{clock, listen};
 use crate::snapshot;
 use crate::snapshot::{ChunkFault, CopyControl, SnapshotSource};
@@ -165,11 +168,13 @@ impl Node {
         };
         let view = ViewHandle::new();
         let alarms = Alarms::default();
-        let core = CoreHandle::new(config.shards);
+        let memory = Memory::new(config.memory_bytes);
+        let core = CoreHandle::new(config.shards, memory.clone());
         let admissions = fence::admissions(&config.data_dir, &core, &alarms)?;
         fence::announce_start(&admissions, boot.view.as_deref(), &registration, &alarms).await;
         let local = LocalNode::new(registration, identity.cluster, view.clone())
             .with_credentials(config.credentials)
+            .with_memory(memory.clone())
             .with_admissions(admissions.clone());
         let peers = Peers::new(local.clone());
         let groups = GroupTable::default();
@@ -196,8 +201,9 @@ impl Node {
             limiter: limiter.clone(),
             faults: config.faults,
             disk_reads: Default::default(),
-            transactions: Default::default(),
-            scripts: Default::default(),
+            transactions: TransactionQueues::new(memory.pool(Purpose::Transactions).clone()),
+            scripts: Scripts::new(memory.pool(Purpose::Transactions)),
+            event_reads: Default::default(),
             listings: Listings::new().map_err(StartError::Thread)?,
             closing: Arc::default(),
         };

@@ -199,6 +199,7 @@ impl PeerCalls {
         match self.router.cluster(command, deadline).await {
             Ok(ClusterOutcome::Done | ClusterOutcome::Truncate(_) | ClusterOutcome::Planned(_)) => {
             }
+            Ok(ClusterOutcome::Unknown) => return PeerAnswer::Refused(PeerRefusal::OutcomeUnknown),
             Ok(ClusterOutcome::Refused(refusal)) => {
                 return PeerAnswer::Refused(PeerRefusal::Cluster(refusal));
             }

@@ -31,6 +31,8 @@ pub struct NodeConfig {
     pub seeds: Vec<String>,
     /// The longest value taken, in bytes.
     pub value_bytes_max: usize,
+    /// The memory budget, in bytes.
+    pub memory_bytes: usize,
     /// Writes of clients are refused when the disk has fewer bytes free.
     pub disk_reserve_bytes: u64,
     /// What an operator may set about the store.

@@ -53,6 +53,7 @@ fn config(name: &str, dir: &Path) -> NodeConfig {
         client_advertised: format!("{name}.example:7400"),
         seeds: Vec::new(),
         value_bytes_max: 1 << 20,
+        memory_bytes: 1 << 30,
         disk_reserve_bytes: 0,
         storage: StorageSettings {
             block_cache_bytes: 8 << 20,

@@ -15,6 +15,8 @@ const FLOOR: f64 = 12.0 * MIB;
 const URGENT_FLOOR: f64 = 32.0 * MIB;
 /// The rate at which work begins beside clients, and above which it does not pile up credit that it has not used.
 const START: f64 = 64.0 * MIB;
+/// Work may catch up on this much time. Otherwise the time that it works or waits for a CPU would lower its rate.
+const CATCH_UP: Duration = Duration::from_millis(100);
 /// The share of requests that may be slow.
 const SLOW_SHARE: f64 = 0.01;
 /// What the rate gains in a window without slow requests.
@@ -58,6 +60,8 @@ pub(super) struct Control {
     urgent_until: Option<Instant>,
     /// When all that was charged is paid off.
     paid_at: Option<Instant>,
+    /// When the last chunk of a transfer was allowed to continue.
+    transfer_paid_at: Option<Instant>,
     /// Bytes that were charged since the last adjustment, and when that was.
     bytes: u64,
     adjusted_at: Option<Instant>,
@@ -84,11 +88,25 @@ impl Control {
     pub fn charge(&mut self, bytes: u64, now: Instant) -> Duration {
         self.rate.get_or_insert(START);
         self.bytes = self.bytes.saturating_add(bytes);
-        let paid_at = self.limit(now).map_or(now, |rate| {
-            self.paid_at.unwrap_or(now).max(now) + Duration::from_secs_f64(bytes as f64 / rate)
-        });
+        let paid_at = self.due(bytes, now);
         self.paid_at = Some(paid_at);
-        paid_at - now
+        paid_at.saturating_duration_since(now)
+    }
+
+    /// The same for a chunk of a snapshot. Transfers keep their floor whatever other work is waiting.
+    pub fn charge_transfer(&mut self, bytes: u64, now: Instant) -> Duration {
+        let at_floor = after(self.transfer_paid_at, bytes, URGENT_FLOOR, now);
+        let in_turn = self.due(bytes, now);
+        // A chunk that goes ahead of its turn counts half, so that the other work does not starve.
+        self.charge(if at_floor < in_turn { bytes / 2 } else { bytes }, now);
+        let paid_at = at_floor.min(in_turn);
+        self.transfer_paid_at = Some(paid_at);
+        paid_at.saturating_duration_since(now)
+    }
+
+    /// When so many more bytes would be paid off.
+    fn due(&self, bytes: u64, now: Instant) -> Instant {
+        self.limit(now).map_or(now, |rate| after(self.paid_at, bytes, rate, now))
     }
 
     pub fn adjust(&mut self, window: &Window, now: Instant) {
@@ -127,6 +145,12 @@ impl Control {
             self.rate = None;
         }
     }
+}
+
+/// When bytes are paid off at a rate, after those that are paid off at `paid_at`.
+fn after(paid_at: Option<Instant>, bytes: u64, rate: f64, now: Instant) -> Instant {
+    let earliest = now.checked_sub(CATCH_UP).unwrap_or(now);
+    paid_at.unwrap_or(now).max(earliest) + Duration::from_secs_f64(bytes as f64 / rate)
 }
 
 impl Share {
@@ -211,6 +235,25 @@ mod tests {
         let mut node = Node::used_to(2);
         assert_eq!(node.control.charge(64 << 20, node.now), Duration::from_secs(1));
         assert_eq!(node.control.charge(1 << 30, node.now + LINGER), Duration::ZERO);
+    }
+
+    #[test]
+    fn the_time_that_work_takes_counts_toward_its_pause() {
+        let mut node = Node::used_to(2);
+        let mut at = node.now;
+        for _ in 0..64 {
+            at += Duration::from_millis(10);
+            at += node.control.charge(1 << 20, at);
+        }
+        assert!(at - node.now < Duration::from_millis(1050), "{:?}", at - node.now);
+    }
+
+    #[test]
+    fn transfers_keep_their_floor_behind_other_work() {
+        let mut node = Node::used_to(2);
+        assert!(node.control.charge(1 << 30, node.now) > Duration::from_secs(10));
+        assert_eq!(node.control.charge_transfer(16 << 20, node.now), Duration::from_millis(500));
+        assert_eq!(node.control.charge_transfer(16 << 20, node.now), Duration::from_secs(1));
     }
 
     #[test]

@@ -64,11 +64,7 @@ impl Pacer {
     /// Background work has handled so many bytes. Returns how long it has to wait before it continues.
     #[must_use]
     pub fn charge(&self, bytes: u64) -> Duration {
-        let mut control = self.control();
-        if !control.is_working() {
-            self.0.work_began.notify_one();
-        }
-        control.charge(bytes, Instant::now())
+        self.control_for_work().charge(bytes, Instant::now())
     }
 
     /// The rate in bytes per second for work that is limited elsewhere and charged afterwards; none without clients.
@@ -89,7 +85,10 @@ impl Pacer {
     /// The same for a chunk of a snapshot, which is urgent.
     pub async fn pace_transfer(&self, bytes: u64) {
         self.0.has_transfers.store(true, Ordering::Relaxed);
-        self.pace(bytes).await;
+        let pause = self.control_for_work().charge_transfer(bytes, Instant::now());
+        if !pause.is_zero() {
+            sleep(pause).await;
+        }
     }
 
     /// Sets whether a plan is before its cut-over, which makes its digests urgent.
@@ -131,6 +130,15 @@ impl Pacer {
             let window = Window { latencies, timers, has_clients, is_urgent };
             self.control().adjust(&window, Instant::now());
         }
+    }
+
+    /// Wakes [`Pacer::run`] if this is the first work for a while.
+    fn control_for_work(&self) -> MutexGuard<'_, Control> {
+        let control = self.control();
+        if !control.is_working() {
+            self.0.work_began.notify_one();
+        }
+        control
     }
 
     fn control(&self) -> MutexGuard<'_, Control> {

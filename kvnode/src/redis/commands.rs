@@ -12,7 +12,7 @@ use super::serve::RedisServer;
 use super::session::Session;
 use super::transactions::Transactions;
 use crate::frontend::auth::Caller;
-use crate::frontend::quotas::Quotas;
+use crate::frontend::quotas::{Quotas, Share};
 
 /// What the next command of a connection can use.
 pub struct Commands<'a> {
@@ -20,6 +20,8 @@ pub struct Commands<'a> {
     pub caller: &'a Caller,
     pub quotas: &'a Quotas,
     pub session: &'a mut Session,
+    /// The memory that the command has reserved for its reply.
+    pub reply_memory: &'a mut Option<Share>,
 }
 
 impl RedisServer {
@@ -38,8 +40,9 @@ impl Transactions<'_> {
         quotas: &Quotas,
     ) -> Result<Reply, Reply> {
         let frontend = &self.server.frontend;
-        // Once it has written, its reply must be sent whether there is room or not.
-        let has_room = || quotas.answers.take(frontend.limits().value_bytes_max).is_some();
+        // Once it has written, it cannot be repeated to get its reply.
+        let has_room =
+            || quotas.answers.empty_share().overdraw_to(frontend.limits().value_bytes_max);
         if operation.writes() && operation.reads() && !has_room() {
             return Err(no_room());
         }
@@ -68,9 +71,14 @@ impl<'a> Commands<'a> {
             (Step { database, words }, || Keyspace { server, keys: self.keys(), database });
         match call {
             Call::Answered(reply) => Ok(reply),
+            Call::Key(it) if !it.writes() => {
+                let keys = self.keys();
+                Box::pin(keys.read_one(it, self.quotas, self.reply_memory)).await
+            }
             Call::Key(it) => Box::pin(self.transactions().on_key(it, step, self.quotas)).await,
             Call::Keys(operations, combine) => {
-                Box::pin(self.keys().several(operations, combine, self.quotas)).await
+                let (keys, reserved) = (self.keys(), &mut *self.reply_memory);
+                Box::pin(keys.several(operations, combine, self.quotas, reserved)).await
             }
             Call::Together(it) => {
                 Box::pin(self.keys().together(it, server.options.cross_tag)).await

@@ -24,7 +24,7 @@ use super::transactions::Transactions;
 use crate::frontend::accept::raised;
 use crate::frontend::auth::Caller;
 use crate::frontend::quotas::{ConnectionQuotas, Quotas, Share};
-use crate::frontend::reading::{BodyError, Pieces};
+use crate::frontend::reading::{BodyError, Pieces, Progress};
 use crate::frontend::rejection::of_body;
 use crate::observability::metrics::RedisOperation;
 use crate::observability::rejections;
@@ -36,8 +36,10 @@ const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
 /// Replies are sent once there are so many bytes, although more requests are waiting.
 const FLUSH_BYTES: usize = 64 << 10;
+/// A larger output buffer is released once it has been sent.
+const KEPT_OUTPUT_BYTES_MAX: usize = 16 << 10;
 /// What a connection may hold without having it counted.
-pub(super) const UNCOUNTED_BYTES: usize = 64 << 10;
+const UNCOUNTED_BYTES: usize = 64 << 10;
 /// Bytes of a request beside its value, which may be as long as values can be.
 const BESIDE_VALUE_BYTES: usize = 64 << 10;
 /// Pipelined commands that run together.
@@ -81,8 +83,8 @@ pub struct Connection {
     /// A request that was read too early.
     ahead: Option<Next>,
     quotas: ConnectionQuotas,
-    /// The memory that the requests take, and how much that is.
-    held: Option<(Share, usize)>,
+    /// The memory that the requests take.
+    held: Option<Share>,
     /// The memory that the replies take.
     owed: Vec<Share>,
 }
@@ -170,17 +172,25 @@ impl Connection {
 
     /// Sends what is to be sent, and waits until more has been received.
     async fn wait(&mut self, closing: &mut watch::Receiver<bool>) -> Result<(), End> {
-        self.flush().await?;
+        self.shrink_input();
         if !self.parser.is_within_request() {
             self.held = None;
         }
+        self.flush().await?;
+        self.session.multi.abort_if_contended();
         let (frontend, place) = (Arc::clone(&self.face.frontend), Arc::clone(&self.place));
         self.parser.treat_as_stranger(matches!(self.caller(), Caller::Nobody));
         let limits = frontend.limits();
         if self.input.is_empty() && !self.parser.is_within_request() {
             place.note_idle();
             let is_stranger = matches!(self.caller(), Caller::Nobody);
-            let patience = if is_stranger { limits.head_timeout } else { Duration::MAX };
+            let holds_memory =
+                self.room > READ_BYTES_MIN || self.session.multi.large_memory().is_some();
+            let patience = match is_stranger {
+                true => limits.head_timeout,
+                false if holds_memory => Progress::CHECK_EVERY,
+                false => Duration::MAX,
+            };
             // The memory of large requests is not kept.
             self.input = BytesMut::with_capacity(self.room);
             let read = tokio::select! {
@@ -196,20 +206,22 @@ impl Connection {
                     self.room = room.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
                     Ok(())
                 }
+                Err(_elapsed) if !is_stranger => {
+                    self.room = READ_BYTES_MIN;
+                    Ok(())
+                }
                 Ok(Ok(0) | Err(_)) | Err(_) => Err(End::Now),
             };
         }
         // The rest of a request has to come, at a certain rate.
         let mut pieces = Pieces::new(limits);
         loop {
-            let missing = self.parser.next_bytes().saturating_sub(self.input.len());
-            // Once a part of it is there, the rest is likely to follow.
-            self.input.reserve(missing.min(self.input.len()).max(READ_BYTES_MIN));
-            self.count();
-            let read = timeout(pieces.patience(), self.stream.read_buf(&mut self.input)).await;
-            match read {
-                Ok(Ok(bytes @ 1..)) => pieces.note(bytes),
-                Ok(Ok(0) | Err(_)) | Err(_) => return Err(End::Now),
+            self.reserve_input().await;
+            let read = self.stream.read_buf(&mut self.input);
+            let memory = self.held.as_ref().or(self.session.multi.large_memory());
+            match pieces.next_piece(read, memory).await {
+                Some(Ok(bytes @ 1..)) => pieces.note(bytes),
+                Some(Ok(0) | Err(_)) | None => return Err(End::Now),
             }
             self.ahead = match self.next() {
                 Ok(None) => None,
@@ -221,22 +233,43 @@ impl Connection {
         }
     }
 
-    /// Counts the memory that the request takes which is being read. If there is none, the request is dropped.
-    fn count(&mut self) {
-        let bytes = self.parser.held_bytes() + self.input.capacity();
-        let (mut share, counted) = match self.held.take() {
-            Some(held) => held,
-            None if bytes <= UNCOUNTED_BYTES => return,
-            None => match self.quotas().bodies.take(0) {
-                Some(share) => (share, 0),
-                None => return self.parser.drop_request(),
-            },
-        };
-        if bytes <= counted || share.grow(bytes - counted) {
-            self.held = Some((share, counted.max(bytes)));
+    /// Moves the input to a new buffer after a large request. Even an empty remainder keeps the whole old buffer alive.
+    fn shrink_input(&mut self) {
+        if self.held.is_some() {
+            self.input = BytesMut::from(&self.input[..]);
+        }
+    }
+
+    /// Grows the input buffer for the request that is being read. Without memory for that, the request is dropped.
+    async fn reserve_input(&mut self) {
+        let arrived = self.input.len();
+        let missing = self.parser.next_bytes().saturating_sub(arrived);
+        // Once a part of it is there, the rest is likely to follow.
+        let expected = if arrived >= UNCOUNTED_BYTES / 4 { missing } else { missing.min(arrived) };
+        let bytes = self.parser.held_bytes() + arrived + expected + READ_BYTES_MIN;
+        let fits = if bytes <= UNCOUNTED_BYTES {
+            self.shrink_input();
+            self.held = None;
+            true
+        } else if let Some(share) = &mut self.held {
+            share.overdraw_to(bytes)
         } else {
+            let quotas = self.quotas();
+            let deadline = Instant::now() + self.face.frontend.limits().request_timeout;
+            self.held = match self.session.multi.large_memory().is_some() {
+                // The connection would wait for memory while it holds some.
+                true => {
+                    let mut share = quotas.bodies.empty_share();
+                    share.overdraw_to(bytes).then_some(share)
+                }
+                false => quotas.bodies.reserve(bytes, deadline).await,
+            };
+            self.held.is_some()
+        };
+        if !fits {
             self.parser.drop_request();
         }
+        self.input.reserve(if fits { expected + READ_BYTES_MIN } else { READ_BYTES_MIN });
     }
 
     fn quotas(&self) -> Arc<Quotas> {
@@ -273,8 +306,10 @@ impl Connection {
         let (is_quit, mut operation) =
             (call == Ok(Call::Session(call::Session::Quit)), operation_of(&call));
         let is_session = matches!(call, Ok(Call::Session(_) | Call::Control(_)));
+        let (session, mut reserved) = (&mut self.session, None);
+        let reply_memory = &mut reserved;
         let mut commands =
-            Commands { server, caller: &caller, quotas: &quotas, session: &mut self.session };
+            Commands { server, caller: &caller, quotas: &quotas, session, reply_memory };
         let reply = match (commands.queue(&words), call) {
             (Some(reply), _) => {
                 operation = RedisOperation::Other;
@@ -312,7 +347,7 @@ impl Connection {
         if is_write && !self.pipelines_writes {
             self.pipelines_writes = !self.output.is_empty() || self.has_input();
         }
-        let (reply, memory) = pipeline::counted(reply, is_write, &quotas);
+        let (reply, memory) = pipeline::counted(reply, is_write, &quotas, reserved);
         self.push(reply, memory);
         if is_quit {
             self.flush().await?;
@@ -357,7 +392,12 @@ impl Connection {
     }
 
     async fn flush_if_full(&mut self) -> Result<(), End> {
-        if self.output.len() >= FLUSH_BYTES { Ok(self.flush().await?) } else { Ok(()) }
+        // The next command may wait for memory, so the replies before it must not hold any.
+        if self.output.len() >= FLUSH_BYTES || !self.owed.is_empty() {
+            Ok(self.flush().await?)
+        } else {
+            Ok(())
+        }
     }
 
     /// Sends all replies. A client that does not take them is given up.
@@ -365,15 +405,29 @@ impl Connection {
         if self.output.is_empty() {
             return Ok(());
         }
-        let pause_max = self.face.frontend.limits().body_pause_max;
+        let limits = self.face.frontend.limits();
+        let pause_max = limits.body_pause_max;
+        // Checked first, because the capacity no longer includes what has been written.
+        let is_large = self.output.capacity() > KEPT_OUTPUT_BYTES_MAX;
+        let mut pieces = (!self.owed.is_empty()).then(|| Pieces::of_response(limits));
         while self.output.has_remaining() {
-            if timeout(pause_max, self.stream.write_buf(&mut self.output)).await?? == 0 {
+            let write = self.stream.write_buf(&mut self.output);
+            let bytes = match &mut pieces {
+                Some(pieces) => {
+                    let written = pieces.next_piece(write, self.owed.first()).await;
+                    let bytes = written.ok_or(io::ErrorKind::TimedOut)??;
+                    pieces.note(bytes);
+                    bytes
+                }
+                None => timeout(pause_max, write).await??,
+            };
+            if bytes == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
         }
         timeout(pause_max, self.stream.flush()).await??;
         self.owed.clear();
-        if self.output.capacity() > FLUSH_BYTES {
+        if is_large {
             self.output = BytesMut::new();
         }
         Ok(())

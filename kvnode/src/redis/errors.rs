@@ -72,6 +72,16 @@ pub fn no_room() -> Reply {
     of_refusal(crate::frontend::rejection::too_many())
 }
 
+/// For a command that has taken effect, if there is no memory for its reply.
+pub fn reply_dropped() -> Reply {
+    Reply::error("the command was executed, but its reply does not fit in response_buffer_bytes")
+}
+
+/// Whether an error is that of [`RequestError::Overloaded`].
+pub fn is_overloaded(error: &Reply) -> bool {
+    is_repeatable(error) && *error == of_refusal(of_request(RequestError::Overloaded, None))
+}
+
 /// What a client is told.
 pub fn of_refusal(refusal: Refusal) -> Reply {
     let problem = refusal.into_problem();

@@ -13,10 +13,12 @@ use kvredis::multi::{CrossTag, tag_of};
 use kvredis::operation::command_of;
 use kvredis::{Combine, Context, Effect, Event, Operation, Reply};
 
-use super::connection::UNCOUNTED_BYTES;
-use super::errors::{all_parts, is_repeatable, no_room, nonsense, of_error, of_refusal};
+use super::errors::{
+    all_parts, is_overloaded, is_repeatable, no_room, nonsense, of_error, of_refusal,
+};
 use crate::frontend::auth::{Caller, Need};
-use crate::frontend::quotas::Quotas;
+use crate::frontend::quotas::{Quotas, Share};
+use crate::frontend::response_memory::ResponseMemory;
 use crate::frontend::state::Frontend;
 use crate::replica::sizes::check_key;
 use crate::router::{Consistency, RequestOptions};
@@ -67,6 +69,50 @@ impl<'a> Keys<'a> {
     pub async fn one(&self, operation: Operation) -> Result<Reply, Reply> {
         self.require_operation(&operation)?;
         self.perform(operation).await
+    }
+
+    /// As [`Keys::one`], for a command that changes nothing. Leaves the memory of a large reply in `reserved`.
+    pub async fn read_one(
+        &self,
+        operation: Operation,
+        quotas: &Quotas,
+        reserved: &mut Option<Share>,
+    ) -> Result<Reply, Reply> {
+        self.require_operation(&operation)?;
+        let limits = self.frontend.limits();
+        let memory = ResponseMemory::new(&quotas.answers, limits, 1, self.options.deadline);
+        let reply = self.perform_within(operation, &memory).await;
+        *reserved = memory.into_share();
+        reply
+    }
+
+    /// As [`Keys::perform`], and waits for memory for the value that it reads.
+    async fn perform_within(
+        &self,
+        operation: Operation,
+        memory: &ResponseMemory<'_>,
+    ) -> Result<Reply, Reply> {
+        if operation.writes() {
+            return self.perform(operation).await;
+        }
+        let size = |reply: &Result<Reply, Reply>| match reply {
+            Ok(reply) => Some(reply.value_bytes()),
+            Err(error) if is_overloaded(error) => None,
+            Err(_) => Some(0),
+        };
+        let reply = memory.read(|| self.perform_bounded(&operation, memory), size).await;
+        reply.unwrap_or_else(|| Err(no_room()))
+    }
+
+    async fn perform_bounded(
+        &self,
+        operation: &Operation,
+        memory: &ResponseMemory<'_>,
+    ) -> Result<Reply, Reply> {
+        let reply = self.resume(operation, Event::Begun).await?;
+        // The first value always fits.
+        let is_too_large = memory.bytes() > BATCH_BYTES_MAX.saturating_sub(reply.value_bytes());
+        if is_too_large { Err(Reply::too_large()) } else { Ok(reply) }
     }
 
     /// As [`Keys::one`], without checking the caller's access.
@@ -143,39 +189,33 @@ impl<'a> Keys<'a> {
         replies
     }
 
-    /// Does something to several keys, which may be anywhere.
+    /// Does something to several keys, which may be anywhere. Leaves the memory of a large reply in `reserved`.
     pub async fn several(
         &self,
         operations: Vec<Operation>,
         combine: Combine,
         quotas: &Quotas,
+        reserved: &mut Option<Share>,
     ) -> Result<Reply, Reply> {
         operations.iter().try_for_each(|operation| self.require_operation(operation))?;
         let is_write = operations.iter().any(Operation::writes);
-        let operations = operations.into_iter().map(|operation| self.perform(operation));
+        let (limits, deadline) = (self.frontend.limits(), self.options.deadline);
+        let memory = ResponseMemory::new(&quotas.answers, limits, operations.len(), deadline);
+        let operations = operations.into_iter().map(|it| self.perform_within(it, &memory));
         let mut replies = stream::iter(operations).buffered(KEYS_AT_ONCE_MAX);
-        let (mut items, mut sum, mut bytes, mut error) = (Vec::new(), 0, 0, None);
-        let mut gathered = quotas.answers.take(0).ok_or_else(no_room)?;
+        let (mut items, mut sum, mut error) = (Vec::new(), 0, None);
         while let Some(reply) = replies.next().await {
             match reply {
                 Ok(Reply::Number(number)) if combine == Combine::Sum => sum += number,
-                Ok(reply) => {
-                    bytes += reply.value_bytes();
-                    let is_counted = (UNCOUNTED_BYTES..=BATCH_BYTES_MAX).contains(&bytes);
-                    if is_counted && !gathered.grow(reply.value_bytes()) {
-                        return Err(no_room());
-                    }
-                    items.push(reply);
-                }
+                Ok(reply) => items.push(reply),
                 Err(failed) if !is_write => return Err(failed),
                 // Of several errors, the one is told after which the command must not simply be repeated.
                 Err(failed) if error.as_ref().is_none_or(is_repeatable) => error = Some(failed),
                 Err(_) => {}
             }
-            if bytes > BATCH_BYTES_MAX {
-                return Err(Reply::too_large());
-            }
         }
+        drop(replies);
+        *reserved = memory.into_share();
         match (error, combine) {
             (Some(Reply::Error(text)), _) if sum > 0 => {
                 Err(Reply::error(format_args!("{sum} keys were removed, but not all: {text}")))

@@ -50,7 +50,7 @@ impl Keyspace<'_> {
             })?),
         };
         let Page { names, last } = self.page(&scan, after).await?;
-        let next = last.map_or(0, |last| cursors.add(last, scan.cursor));
+        let next = last.map_or(0, |last| cursors.add(Bytes::copy_from_slice(&last), scan.cursor));
         let names = names.into_iter().map(Reply::Bulk).collect();
         Ok(Reply::Array(vec![Reply::text(next.to_string()), Reply::Array(names)]))
     }

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::mem;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvapi::batch::BATCH_BYTES_MAX;
@@ -21,6 +22,11 @@ use crate::frontend::quotas::Share;
 use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::of_body;
 
+/// An open transaction that holds more than these bytes for longer than this time is aborted if other requests wait for
+/// memory.
+const KEPT_BYTES_MAX: usize = 4 << 10;
+const KEPT_FOR: Duration = Duration::from_secs(2);
+
 /// The transaction state of a connection.
 #[derive(Debug, Default)]
 pub struct Multi {
@@ -31,6 +37,8 @@ pub struct Multi {
     /// The memory of the queued commands and the watched keys.
     memory: Option<Share>,
     bytes: usize,
+    /// Since when it holds more than [`KEPT_BYTES_MAX`].
+    large_since: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -46,6 +54,21 @@ impl Multi {
     /// Whether commands are queued instead of executed.
     pub fn is_open(&self) -> bool {
         self.queue.is_some()
+    }
+
+    /// Its memory, if [`Multi::abort_if_contended`] may take it away.
+    pub fn large_memory(&self) -> Option<&Share> {
+        self.large_since.and(self.memory.as_ref())
+    }
+
+    /// Aborts a large transaction that has been open for a while, if other requests wait for its memory.
+    pub fn abort_if_contended(&mut self) {
+        if self.large_since.is_some_and(|since| since.elapsed() >= KEPT_FOR)
+            && self.memory.as_ref().is_some_and(Share::is_contended)
+        {
+            self.fail();
+            *self = Self { queue: self.queue.take(), has_lost_watch: true, ..Self::default() };
+        }
     }
 
     /// Makes `EXEC` fail, if a transaction is open.
@@ -115,8 +138,11 @@ impl Commands<'_> {
                 "the transaction is larger than {BATCH_BYTES_MAX} bytes"
             )));
         }
-        multi.memory = multi.memory.take().or_else(|| self.quotas.bodies.take(0));
-        match multi.memory.as_mut().is_some_and(|share| share.grow(bytes)) {
+        if multi.bytes > KEPT_BYTES_MAX && multi.large_since.is_none() {
+            multi.large_since = Some(Instant::now());
+        }
+        let share = multi.memory.get_or_insert_with(|| self.quotas.bodies.empty_share());
+        match share.overdraw_to(multi.bytes) {
             true => Ok(()),
             false => Err(of_refusal(of_body(BodyError::Overloaded))),
         }
@@ -163,7 +189,7 @@ impl Commands<'_> {
     }
 
     async fn exec(&mut self) -> Result<Reply, Reply> {
-        let Multi { queue, watched, has_lost_watch, memory: _memory, bytes: _ } =
+        let Multi { queue, watched, has_lost_watch, memory: _memory, .. } =
             mem::take(&mut self.session.multi);
         let Some(Queue { mut commands, has_failed: false, .. }) = queue else {
             return Err(Reply::Error(

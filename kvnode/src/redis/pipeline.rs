@@ -8,7 +8,7 @@ use kvredis::multi::tag_of;
 use kvredis::transaction::Step;
 use kvredis::{Operation, Reply};
 
-use super::errors::no_room;
+use super::errors::{no_room, reply_dropped};
 use super::keys::Keys;
 use super::transactions::Transactions;
 use crate::frontend::limits::LARGE_ANSWER_BYTES;
@@ -66,7 +66,7 @@ async fn in_order(
         if !first.is_one_write() {
             let writes = first.writes();
             let reply = client.on_key(first, step, quotas).await.unwrap_or_else(|error| error);
-            replies.push((index, counted(reply, writes, quotas)));
+            replies.push((index, counted(reply, writes, quotas, None)));
             continue;
         }
         let (mut indexes, mut run) = (vec![index], vec![first]);
@@ -82,14 +82,21 @@ async fn in_order(
     replies
 }
 
-/// Counts the memory of a large reply. Without memory for it, a command that has changed nothing is rejected.
-pub fn counted(reply: Reply, has_written: bool, quotas: &Quotas) -> (Reply, Option<Share>) {
+/// Counts the memory of a large reply, of which some may be `reserved` already. Without memory, the reply is an error.
+pub fn counted(
+    reply: Reply,
+    has_written: bool,
+    quotas: &Quotas,
+    reserved: Option<Share>,
+) -> (Reply, Option<Share>) {
     let bytes = reply.value_bytes();
     if bytes <= LARGE_ANSWER_BYTES {
         return (reply, None);
     }
-    match quotas.answers.take(bytes) {
-        None if !has_written => (no_room(), None),
-        share => (reply, share),
+    let mut share = reserved.unwrap_or_else(|| quotas.answers.empty_share());
+    match share.overdraw_to(bytes) {
+        true => (reply, Some(share)),
+        false if has_written => (reply_dropped(), None),
+        false => (no_room(), None),
     }
 }

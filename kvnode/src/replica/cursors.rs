@@ -16,17 +16,22 @@ use placement::PartitionId;
 use storage::{PageRequest, ReadPoint, StorageError};
 
 use crate::rpc::listing::{KeyRange, Listed};
+use crate::runtime::memory::{Permit, Pool};
 
 /// Longer records are read once it is clear that the page has them: there may be thousands of partitions.
 const SHORT_RECORD_BYTES: usize = 4 << 10;
 /// Records that are read of a partition at the least, since looking for the first one costs the most.
 const RECORDS_MIN: usize = 2;
-/// A cursor reads ahead up to so many records and bytes in all of its partitions together.
-const AHEAD_RECORDS_MAX: usize = 64 << 10;
-const AHEAD_BYTES_MAX: usize = 8 << 20;
+/// What a row takes beside its key and record, roughly.
+const ROW_BYTES: usize = 128;
 /// So many cursors are kept, for this long.
 const CURSORS_MAX: usize = 4;
 const KEPT_FOR: Duration = Duration::from_secs(5);
+
+/// The bytes of records that a cursor reads ahead in all its partitions together. Its rows may take as much again.
+pub(super) fn ahead_bytes_max(pool: &Pool) -> usize {
+    (pool.limit() / 8).min(8 << 20)
+}
 
 /// A partition as it is when a page is read.
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +59,15 @@ pub(super) type Unreadable = (PartitionId, StorageError);
 
 /// The cursors of listings that may continue. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Cursors(Arc<Mutex<VecDeque<(Cursor, Instant)>>>);
+pub(super) struct Cursors(Arc<Mutex<VecDeque<Kept>>>);
+
+/// A cursor between two pages.
+#[derive(Debug)]
+struct Kept {
+    cursor: Cursor,
+    since: Instant,
+    memory: Permit,
+}
 
 /// The rows after a key that have been read so far.
 #[derive(Debug)]
@@ -65,6 +78,8 @@ pub(super) struct Cursor {
     rows: BTreeMap<Bytes, Row>,
     /// In the order of the parts.
     lanes: Vec<Lane>,
+    /// The memory that the rows take.
+    bytes: usize,
 }
 
 #[derive(Debug)]
@@ -99,35 +114,41 @@ impl Cursors {
                 && cursor.lanes.iter().map(|lane| lane.partition).eq(partitions())
         };
         let mut kept = self.lock();
-        let fitting = kept.iter().enumerate().filter(|(_, (cursor, _))| fits(cursor));
-        let closest = fitting.max_by_key(|(_, (cursor, _))| &cursor.after).map(|(index, _)| index);
+        let fitting = kept.iter().enumerate().filter(|(_, it)| fits(&it.cursor));
+        let closest = fitting.max_by_key(|&(_, it)| &it.cursor.after).map(|(index, _)| index);
         let lane = |partition| Lane { partition, read_at: None, keys: VecDeque::new(), records: 0 };
-        closest.and_then(|index| kept.remove(index)).map(|(cursor, _)| cursor).unwrap_or_else(
-            || Cursor {
-                prefix: range.prefix.clone(),
-                keys_only: range.keys_only,
-                after: None,
-                rows: BTreeMap::new(),
-                lanes: partitions().map(lane).collect(),
-            },
-        )
+        closest.and_then(|index| kept.remove(index)).map(|it| it.cursor).unwrap_or_else(|| Cursor {
+            prefix: range.prefix.clone(),
+            keys_only: range.keys_only,
+            after: None,
+            rows: BTreeMap::new(),
+            lanes: partitions().map(lane).collect(),
+            bytes: 0,
+        })
     }
 
     /// Keeps a cursor for the next page. A single partition is read afresh, so that its page is of one state.
-    pub fn keep(&self, cursor: Cursor) {
-        if cursor.lanes.len() > 1 {
-            let mut kept = self.lock();
-            kept.truncate(CURSORS_MAX - 1);
-            kept.push_front((cursor, Instant::now()));
+    ///
+    /// The kept cursors take at most half of the pool. The oldest are dropped first.
+    pub fn keep(&self, cursor: Cursor, pool: &Pool) {
+        let bytes = cursor.bytes + cursor.lanes.len() * size_of::<Lane>();
+        if cursor.lanes.len() <= 1 || bytes > pool.limit() / 2 {
+            return;
+        }
+        let mut kept = self.lock();
+        kept.truncate(CURSORS_MAX - 1);
+        kept.push_front(Kept { cursor, since: Instant::now(), memory: pool.charge(bytes) });
+        while kept.iter().map(|it| it.memory.bytes()).sum::<usize>() > pool.limit() / 2 {
+            kept.pop_back();
         }
     }
 
     /// Drops the cursors of listings that have not continued.
     pub fn tidy(&self) {
-        self.lock().retain(|(_, since)| since.elapsed() < KEPT_FOR);
+        self.lock().retain(|it| it.since.elapsed() < KEPT_FOR);
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<(Cursor, Instant)>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Kept>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -137,6 +158,7 @@ pub(super) struct Reading<'a> {
     pub point: &'a ReadPoint,
     pub parts: &'a [Part],
     pub range: &'a KeyRange,
+    pub pool: &'a Pool,
     pub deadline: Instant,
 }
 
@@ -156,7 +178,7 @@ impl Cursor {
 
     /// Merges what the partitions have of a range.
     pub fn read(&mut self, reading: &Reading<'_>) -> Result<Found, Unreadable> {
-        let Reading { point, parts, range, deadline } = *reading;
+        let Reading { point, parts, range, deadline, pool: _ } = *reading;
         let (keys_max, bytes_max) = reading.limits();
         self.skip_through(range.after.as_ref());
         for (index, part) in parts.iter().enumerate() {
@@ -165,7 +187,9 @@ impl Cursor {
                 if Instant::now() >= deadline {
                     return Ok(Found::TooLate);
                 }
-                lane.keys.drain(..).for_each(|key| drop(self.rows.remove(&key)));
+                for key in lane.keys.drain(..) {
+                    self.bytes -= self.rows.remove(&key).map_or(0, |row| row.bytes(&key));
+                }
                 lane.records = (2 * keys_max / parts.len()).max(RECORDS_MIN).min(keys_max.max(1));
                 self.fill(index, range.after.as_deref(), reading)?;
             }
@@ -204,7 +228,8 @@ impl Cursor {
     /// Forgets the rows that the listing has passed.
     fn skip_through(&mut self, after: Option<&Bytes>) {
         while let Some(first) = self.rows.first_entry().filter(|it| Some(it.key()) <= after) {
-            let row = first.remove();
+            let (key, row) = first.remove_entry();
+            self.bytes -= row.bytes(&key);
             let lane = &mut self.lanes[row.lane];
             lane.keys.pop_front();
             lane.read_at = lane.read_at.filter(|_| !row.is_horizon);
@@ -221,10 +246,11 @@ impl Cursor {
     ) -> Result<(), Unreadable> {
         let (lane, part, lanes) =
             (&mut self.lanes[index], &reading.parts[index], reading.parts.len());
+        let ahead_bytes = ahead_bytes_max(reading.pool);
         let (record_bytes_max, bytes_max) = match (self.keys_only, lanes) {
-            (true, _) => (0, AHEAD_BYTES_MAX / lanes),
+            (true, _) => (0, (ahead_bytes / lanes).max(1)),
             (false, 1) => (usize::MAX, reading.limits().1),
-            (false, _) => (SHORT_RECORD_BYTES, AHEAD_BYTES_MAX / lanes),
+            (false, _) => (SHORT_RECORD_BYTES, (ahead_bytes / lanes).max(1)),
         };
         let request = PageRequest {
             prefix: &self.prefix,
@@ -240,23 +266,31 @@ impl Cursor {
         let blank = || Row { lane: index, head: None, record: None, is_horizon: false };
         for found in page.records {
             lane.keys.push_back(found.key.clone());
-            self.rows
-                .insert(found.key, Row { head: Some(found.head), record: found.record, ..blank() });
+            let row = Row { head: Some(found.head), record: found.record, ..blank() };
+            self.bytes += row.bytes(&found.key);
+            self.rows.insert(found.key, row);
         }
         if let Some(last) = page.last.filter(|_| page.more) {
             if lane.keys.back() != Some(&last) {
                 lane.keys.push_back(last.clone());
             }
+            if !self.rows.contains_key(&last) {
+                self.bytes += blank().bytes(&last);
+            }
             self.rows.entry(last).or_insert_with(blank).is_horizon = true;
         }
         lane.read_at = Some((part.generation, part.applied));
         lane.records =
-            (2 * lane.records).min(AHEAD_RECORDS_MAX / lanes).min(reading.limits().0).max(1);
+            (2 * lane.records).min(ahead_bytes / ROW_BYTES / lanes).min(reading.limits().0).max(1);
         Ok(())
     }
 }
 
 impl Row {
+    fn bytes(&self, key: &[u8]) -> usize {
+        ROW_BYTES + key.len() + self.record.as_ref().map_or(0, Bytes::len)
+    }
+
     /// What the page shows of it; nothing if it has expired, or was deleted just now.
     fn record(
         &self,

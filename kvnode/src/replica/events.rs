@@ -1,7 +1,10 @@
 //! Reads the events of watched partitions from a local replica.
 //!
-//! Any replica that is up to date serves events. The leader proposes that they are retained.
+//! Every replica serves the events that it has applied, and reports if it may lack newer ones. The leader proposes that
+//! events are retained. A request without events waits until the core reports that one of its replicas has advanced.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvcore::outline::{Anchor, AppliedLog};
@@ -9,7 +12,8 @@ use kvcore::partition::{Command, KeyEvent, Outlook};
 use kvcore::{Generation, GroupId, Level, LogIndex, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
-use tokio::time::sleep;
+use tokio::sync::{Semaphore, broadcast};
+use tokio::time::timeout_at;
 
 use super::store::LocalStore;
 use crate::core_handle::groups::LocalReplica;
@@ -17,27 +21,57 @@ use crate::core_handle::{ReplyTo, refusal_of};
 use crate::rpc::events::{EventCursor, EventsFound, Kept, PartitionNews};
 use crate::rpc::messages::PeerRefusal;
 use crate::runtime::clock;
-use crate::view::ViewHandle;
+use crate::runtime::memory::Purpose;
 
 /// For how long events are kept after somebody asked for that.
 const KEPT_FOR: Duration = Duration::from_secs(15 * 60);
-/// How often a node looks whether something happened.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// Events of one partition that are told at a time.
+/// Events of one partition in a page.
 const EVENTS_AT_ONCE_MAX: usize = 1000;
-/// No further partition is looked into for one answer once it has so many bytes.
-const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// A replica that has not heard of its leader for longer leaves telling events to others.
+/// Events that are read between two checks of a page's size: 200 KiB with the longest keys.
+const EVENTS_PER_STEP: usize = 50;
+/// The memory of an event, without its key.
+const EVENT_BYTES: usize = 64;
+/// Pages that are read at a time, for this node and its peers. Together they take an eighth of the pool of watches.
+const PAGES_MAX: usize = 4;
+const PAGE_BYTES_MAX: usize = 1 << 20;
+/// A replica that has not heard from a leader for longer may lack events. Scaled.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
-/// A partition in which something may have happened.
-struct Look {
-    /// Its place among the cursors.
-    place: usize,
+/// The permits of the pages that are being read.
+#[derive(Clone, Debug)]
+pub(crate) struct EventReads(Arc<Semaphore>);
+
+impl Default for EventReads {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(PAGES_MAX)))
+    }
+}
+
+/// A replica that has applied entries after a cursor.
+struct Candidate {
+    /// The index of the cursor.
+    index: usize,
     cursor: EventCursor,
     replica: LocalReplica,
     generation: Generation,
     applied: LogIndex,
+    is_current: bool,
+}
+
+/// What a replica has after a cursor.
+enum Found {
+    Nothing,
+    Events {
+        events: Vec<KeyEvent>,
+        /// There are no other events up to this version.
+        through: Version,
+        /// Whether the replica has no later events.
+        is_complete: bool,
+        /// The last applied entry.
+        anchor: Anchor,
+    },
+    /// Some events are not kept any more.
+    Gone,
 }
 
 impl LocalStore {
@@ -77,118 +111,182 @@ impl LocalStore {
         self.view.with(|view| view.is_some_and(|view| view.state.level >= level))
     }
 
-    /// What happened after these cursors. Waits until there is something to tell, or until the deadline.
-    pub async fn events(&self, mut cursors: Vec<EventCursor>, deadline: Instant) -> EventsFound {
-        loop {
-            let mut found = EventsFound::default();
-            let mut looks = Vec::new();
-            for (place, cursor) in cursors.iter().enumerate() {
-                match self.replica(cursor.partition).filter(|it| keeps_up(it, &self.view)) {
-                    None => found.elsewhere.push(cursor.partition),
-                    Some(replica) => {
-                        let (applied, generation) =
-                            (replica.gate.applied(), replica.gate.generation());
-                        if applied > cursor.seen {
-                            let cursor = *cursor;
-                            looks.push(Look { place, cursor, replica, generation, applied });
-                        }
-                    }
-                }
-            }
-            if !looks.is_empty() {
-                // What was looked at for nothing is not looked at again before something happens there.
-                for (place, applied) in self.look(looks, &mut found).await {
-                    cursors[place].seen = applied;
-                }
-            }
-            if !found.is_empty() || Instant::now() + LOOK_EVERY >= deadline {
-                return found;
-            }
-            sleep(LOOK_EVERY).await;
-        }
+    /// Whether this node has a replica that has recently heard from a leader.
+    pub fn has_current_events(&self, partition: PartitionId) -> bool {
+        let replica = self.replica(partition);
+        replica.is_some_and(|it| it.gate.keeps_up(clock::now(), self.view.scaled(SILENCE_MAX)))
     }
 
-    /// Returns the places of those that have nothing to tell, with the entry up to which that holds.
-    async fn look(&self, looks: Vec<Look>, found: &mut EventsFound) -> Vec<(usize, LogIndex)> {
-        let database = self.database.clone();
+    /// What happened after these cursors. Waits until there is something to report, or until the deadline.
+    pub async fn events(&self, mut cursors: Vec<EventCursor>, deadline: Instant) -> EventsFound {
+        cursors.sort_by_key(|cursor| cursor.partition);
+        // Before the gates are armed, so that no notification is missed.
+        let mut applied = self.groups.subscribe_applied();
+        let mut found = EventsFound::default();
+        let mut indexes: Vec<usize> = (0..cursors.len()).collect();
+        let mut quiet = BTreeMap::new();
+        loop {
+            let candidates = self.candidates(&cursors, &indexes, &mut found);
+            for (index, seen) in self.read_page(candidates, &mut found).await {
+                cursors[index].seen = seen;
+                quiet.insert(cursors[index].partition, cursors[index]);
+            }
+            if !found.is_empty() || Instant::now() >= deadline {
+                break;
+            }
+            match timeout_at(deadline.into(), advanced(&mut applied, &cursors)).await {
+                Ok(advanced) => indexes = advanced,
+                Err(_elapsed) => break,
+            }
+        }
+        // The next request then skips the entries that had no events.
+        for news in &found.news {
+            quiet.remove(&news.partition);
+        }
+        found.news.extend(quiet.into_values().map(
+            |EventCursor { partition, after, seen, .. }| PartitionNews {
+                partition,
+                events: Vec::new(),
+                through: after,
+                seen,
+            },
+        ));
+        found
+    }
+
+    /// Checks the cursors with these indexes, and requests a notification when their replicas advance.
+    fn candidates(
+        &self,
+        cursors: &[EventCursor],
+        indexes: &[usize],
+        found: &mut EventsFound,
+    ) -> Vec<Candidate> {
+        let (now, silence_max) = (clock::now(), self.view.scaled(SILENCE_MAX));
+        let mut candidates = Vec::new();
+        for &index in indexes {
+            let cursor = cursors[index];
+            let Some(replica) = self.replica(cursor.partition) else {
+                found.elsewhere.push(cursor.partition);
+                continue;
+            };
+            let is_current = replica.gate.keeps_up(now, silence_max);
+            if !is_current {
+                found.elsewhere.push(cursor.partition);
+            }
+            let (applied, generation) = (replica.gate.watch_applied(), replica.gate.generation());
+            if applied > cursor.seen {
+                candidates.push(Candidate {
+                    index,
+                    cursor,
+                    replica,
+                    generation,
+                    applied,
+                    is_current,
+                });
+            }
+        }
+        candidates
+    }
+
+    /// Reads one page. Returns the indexes of the current replicas without events, with their applied index.
+    async fn read_page(
+        &self,
+        mut candidates: Vec<Candidate>,
+        found: &mut EventsFound,
+    ) -> Vec<(usize, LogIndex)> {
+        if candidates.is_empty() {
+            return Vec::new();
+        }
+        // Busy partitions must not fill every page before the others get a turn.
+        let first = rand::random_range(0..candidates.len());
+        candidates.rotate_left(first);
+        let slot = Arc::clone(&self.event_reads.0).acquire_owned().await;
+        let pool = self.core.memory().pool(Purpose::Watches);
+        let mut room = (pool.limit() / 8 / PAGES_MAX).clamp(1, PAGE_BYTES_MAX);
+        let (database, permit) = (self.database.clone(), pool.charge(room));
         let read = move || {
-            let point = database.read_point();
-            let (mut bytes, mut answers) = (0, Vec::new());
-            for look in looks {
-                if bytes >= ANSWER_BYTES_MAX {
+            let _held = (slot, permit);
+            let (point, mut page) = (database.read_point(), Vec::new());
+            for candidate in candidates {
+                let read = read_partition(&point, &candidate.cursor, &mut room);
+                page.push((candidate, read));
+                if room == 0 {
                     break;
                 }
-                let told = tell(&point, &look);
-                if let Ok(Told::News(events, ..)) = &told {
-                    bytes += events.iter().map(|event| 24 + event.key.len()).sum::<usize>();
-                }
-                answers.push((look, told));
             }
-            answers
+            page
         };
-        let Ok(answers) = tokio::task::spawn_blocking(read).await else { return Vec::new() };
-        let mut idle = Vec::new();
-        for (Look { place, cursor, replica, generation, applied }, told) in answers {
+        let Ok(page) = tokio::task::spawn_blocking(read).await else { return Vec::new() };
+        let mut quiet = Vec::new();
+        for (Candidate { index, cursor, replica, generation, applied, is_current }, read) in page {
             let partition = cursor.partition;
             if !self.is_current(partition, &replica, generation) {
                 // Its data was replaced while it was read.
                 continue;
             }
-            match told {
-                Ok(Told::Nothing) => idle.push((place, applied)),
-                // Also versions without events are told: somebody may wait for them.
-                Ok(Told::News(events, through, anchor)) => {
-                    // There may be more than was read.
-                    let seen =
-                        if events.len() < EVENTS_AT_ONCE_MAX { applied } else { cursor.seen };
+            match read {
+                Ok(Found::Nothing) => quiet.extend(is_current.then_some((index, applied))),
+                // Versions without events are reported too: a watcher may wait for them.
+                Ok(Found::Events { events, through, is_complete, anchor }) => {
+                    let seen = if is_complete { applied } else { cursor.seen };
                     found.news.push(PartitionNews { partition, events, through, seen });
                     if self.has_level(Level::EIGHTH) {
                         found.anchors.insert(partition, anchor);
                     }
                 }
-                Ok(Told::Gone) => found.gone.push(partition),
+                Ok(Found::Gone) => found.gone.push(partition),
                 Err(error) => {
                     self.failed(partition, &error);
                     found.elsewhere.push(partition);
                 }
             }
         }
-        idle
+        quiet
     }
 }
 
-/// Whether a replica hears of what happens.
-fn keeps_up(replica: &LocalReplica, view: &ViewHandle) -> bool {
-    replica.gate.keeps_up(clock::now(), view.scaled(SILENCE_MAX))
+/// Waits until replicas of these sorted cursors may have advanced, and returns the indexes of their cursors.
+async fn advanced(
+    applied: &mut broadcast::Receiver<PartitionId>,
+    cursors: &[EventCursor],
+) -> Vec<usize> {
+    let mut indexes = BTreeSet::<usize>::new();
+    while indexes.is_empty() || !applied.is_empty() {
+        match applied.recv().await {
+            Ok(partition) => {
+                indexes.extend(cursors.binary_search_by_key(&partition, |it| it.partition).ok());
+            }
+            Err(_lagged) => return (0..cursors.len()).collect(),
+        }
+    }
+    indexes.into_iter().collect()
 }
 
-enum Told {
-    Nothing,
-    /// Events, the version up to which they are all, and the last entry that was applied.
-    News(Vec<KeyEvent>, Version, Anchor),
-    /// Some of them are not kept any more.
-    Gone,
-}
-
-fn tell(point: &ReadPoint, look: &Look) -> Result<Told, StorageError> {
-    let cursor = &look.cursor;
+/// Reads a partition's events, and subtracts their size from `room`.
+fn read_partition(
+    point: &ReadPoint,
+    cursor: &EventCursor,
+    room: &mut usize,
+) -> Result<Found, StorageError> {
     let group = GroupId::of_partition(cursor.partition);
-    let Some((record, progress)) = point.replica(group)? else { return Ok(Told::Nothing) };
-    let state = progress.state;
+    let Some((record, progress)) = point.replica(group)? else { return Ok(Found::Nothing) };
+    let (state, mut events) = (progress.state, Vec::new());
+    let (mut through, mut is_complete) = (cursor.after, cursor.is_probe());
     match state.outlook(cursor.after, cursor.kept_since) {
-        Outlook::Nothing => return Ok(Told::Nothing),
-        Outlook::Gone => return Ok(Told::Gone),
-        Outlook::Events => {}
+        Outlook::Nothing if !cursor.is_probe() => return Ok(Found::Nothing),
+        Outlook::Gone => return Ok(Found::Gone),
+        Outlook::Nothing | Outlook::Events => {}
     }
-    let events =
-        point.events(cursor.partition, record.generation, cursor.after, EVENTS_AT_ONCE_MAX)?;
-    let through = match events.last() {
-        Some(last) if events.len() == EVENTS_AT_ONCE_MAX => last.version,
-        Some(_) | None => state.version,
-    };
-    if events.is_empty() && through <= cursor.after {
-        return Ok(Told::Nothing);
+    while !is_complete && events.len() < EVENTS_AT_ONCE_MAX && *room > 0 {
+        let step = point.events(cursor.partition, record.generation, through, EVENTS_PER_STEP)?;
+        is_complete = step.len() < EVENTS_PER_STEP;
+        through = step.last().map_or(through, |last| last.version);
+        *room = room.saturating_sub(step.iter().map(|it| EVENT_BYTES + it.key.len()).sum());
+        events.extend(step);
     }
-    let log = AppliedLog { last: progress.applied, tenures: record.tenures };
-    Ok(Told::News(events, through, log.anchor()))
+    if is_complete {
+        through = state.version;
+    }
+    let anchor = AppliedLog { last: progress.applied, tenures: record.tenures }.anchor();
+    Ok(Found::Events { events, through, is_complete, anchor })
 }

@@ -16,6 +16,9 @@ use super::store::LocalStore;
 use crate::core_handle::Reservation;
 use crate::rpc::messages::PeerRefusal;
 
+/// A node that does not lead the partition rejects a command of this size before it takes any of the budget.
+const LARGE_COMMAND_BYTES: usize = 64 << 10;
+
 /// What a command has written anew.
 enum Rewritten {
     /// So many bytes.
@@ -92,11 +95,19 @@ impl LocalStore {
         if matches!(command, Command::Batch(_)) && rewritten > Limits::BATCH_REWRITTEN_BYTES_MAX {
             return Err(PeerRefusal::OutOfLimits);
         }
-        let patience = deadline.saturating_duration_since(Instant::now());
-        let reserved = self.core.budget().reserve(command.size() + rewritten, patience);
-        let reserved = reserved.ok_or(PeerRefusal::Overloaded)?;
         let groups = self.groups.load();
-        if let Some(group) = groups.of_partition(partition).filter(|group| group.leads_here)
+        let group = groups.of_partition(partition);
+        let bytes = command.size() + rewritten;
+        // Clients retry a partition without a leader again and again.
+        if let Some(group) = group.filter(|it| it.replica.is_some() && !it.leads_here)
+            && bytes >= LARGE_COMMAND_BYTES
+        {
+            return Err(PeerRefusal::NotLeader { leader: group.leader, epoch: self.view.epoch() });
+        }
+        let patience = deadline.saturating_duration_since(Instant::now());
+        let reserved = self.core.budget().reserve(partition, bytes, patience);
+        let reserved = reserved.ok_or(PeerRefusal::Overloaded)?;
+        if let Some(group) = group.filter(|group| group.leads_here)
             && let Some(replica) = &group.replica
         {
             replica.note_write();

@@ -7,19 +7,21 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
+use kvapi::scan::PAGE_BYTES_MAX;
 use kvcore::read_gate::ReadTicket;
 use kvcore::{Event, GroupId};
 use placement::PartitionId;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{timeout, timeout_at};
 
-use super::cursors::{Cursors, Found, Part, Reading, Unreadable};
+use super::cursors::{Cursors, Found, Part, Reading, Unreadable, ahead_bytes_max};
 use super::store::LocalStore;
 use crate::core_handle::ReplyTo;
 use crate::core_handle::groups::LocalReplica;
 use crate::rpc::listing::{KeyRange, Listed};
 use crate::rpc::messages::PeerRefusal;
 use crate::runtime::clock;
+use crate::runtime::memory::Purpose;
 use crate::runtime::threads::Threads;
 
 /// A listing whose partitions change under it is begun again this often.
@@ -30,8 +32,6 @@ const CONFIRMED_AT_ONCE: usize = 256;
 
 /// Listings that are made at a time; the others wait. Each holds a page in memory, and keeps a disk busy.
 const LISTINGS_MAX: usize = 8;
-/// How much less of the processor they get than reads and writes of single keys (`nice`): about a tenth where it is busy.
-const NICENESS: i32 = 10;
 
 /// Room for listings on this node. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -47,7 +47,7 @@ impl Listings {
     /// # Errors
     /// When the system starts no thread.
     pub fn new() -> std::io::Result<Self> {
-        let threads = Threads::spawn("list", LISTINGS_MAX, NICENESS)?;
+        let threads = Threads::spawn("list", LISTINGS_MAX)?;
         Ok(Self {
             turns: Arc::new(Semaphore::new(LISTINGS_MAX)),
             threads,
@@ -96,9 +96,6 @@ impl LocalStore {
         range: &KeyRange,
         deadline: Instant,
     ) -> Result<Listed, PeerRefusal> {
-        let Ok(Ok(_turn)) = timeout_at(deadline.into(), self.listings.turns.acquire()).await else {
-            return Err(PeerRefusal::Overloaded);
-        };
         let mut elsewhere = Vec::new();
         let mut led = Vec::with_capacity(partitions.len());
         let (groups, now) = (self.groups.load_full(), clock::now());
@@ -153,14 +150,15 @@ impl LocalStore {
             };
             let mut lost: BTreeSet<_> =
                 led.iter().filter(has_lapsed).map(|led| led.partition).collect();
+            // Taken only for the read, so that waiting for a partition without a majority holds no turn.
+            let turn = self.listing_turn(range, parts.len(), deadline).await?;
             let (found, is_continued) = {
                 let (parts, range) = (Arc::clone(&parts), range.clone());
                 let cursors = self.listings.cursors.clone();
+                let pool = self.core.memory().pool(Purpose::Scans).clone();
                 let read = move || {
-                    read(
-                        &cursors,
-                        &Reading { point: &point, parts: &parts, range: &range, deadline },
-                    )
+                    let (point, parts, range, pool) = (&point, &parts[..], &range, &pool);
+                    read(&cursors, &Reading { point, parts, range, pool, deadline })
                 };
                 let found = self.listings.threads.run(read).await;
                 found.map_err(|stopping| PeerRefusal::Storage { reason: stopping.to_string() })?
@@ -202,6 +200,7 @@ impl LocalStore {
                     return Ok(Listed { elsewhere, ..listed });
                 }
                 Ok(Found::Overdue(overdue)) => {
+                    drop(turn);
                     // Once that is in their logs, no later leader shows the values again.
                     let ticks = overdue.iter().map(|partition| self.tick(*partition, deadline));
                     join_all(ticks).await.into_iter().collect::<Result<Vec<()>, _>>()?;
@@ -213,6 +212,22 @@ impl LocalStore {
         }
         Err(PeerRefusal::Overloaded)
     }
+
+    /// Waits for a turn to read a page. A page that may be large takes several turns.
+    async fn listing_turn(
+        &self,
+        range: &KeyRange,
+        partitions: usize,
+        deadline: Instant,
+    ) -> Result<SemaphorePermit<'_>, PeerRefusal> {
+        let pool = self.core.memory().pool(Purpose::Scans);
+        let page_bytes = range.bytes_max.min(PAGE_BYTES_MAX) as usize;
+        let last_value_bytes = if range.keys_only { 0 } else { self.value_bytes_max };
+        let ahead_bytes = if partitions > 1 { 2 * ahead_bytes_max(pool) } else { 0 };
+        let permits = self.permits_for(page_bytes + last_value_bytes + ahead_bytes, LISTINGS_MAX);
+        let turn = timeout_at(deadline.into(), self.listings.turns.acquire_many(permits)).await;
+        turn.ok().and_then(Result::ok).ok_or(PeerRefusal::Overloaded)
+    }
 }
 
 /// Reads a page, and keeps its cursor if the listing may continue. Returns whether it continues an earlier page too.
@@ -221,7 +236,7 @@ fn read(cursors: &Cursors, reading: &Reading<'_>) -> (Result<Found, Unreadable>,
     let is_continued = cursor.is_continued();
     let found = cursor.read(reading);
     if matches!(found, Ok(Found::Listed(Listed { more: true, .. }))) {
-        cursors.keep(cursor);
+        cursors.keep(cursor, reading.pool);
     }
     (found, is_continued)
 }

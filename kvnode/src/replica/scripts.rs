@@ -1,20 +1,26 @@
 //! The node's script cache and its Lua interpreters.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use kvlua::Lua;
+use kvlua::{Lua, MEMORY_BYTES_MAX};
 use kvredis::Reply;
 use kvredis::script::{Halt, Host, Interpreter, Script, ScriptId};
+use placement::PartitionId;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Bytes of cached scripts. A client that gets `NOSCRIPT` for an evicted script loads it again.
-const CACHE_BYTES: u64 = 32 << 20;
+use crate::runtime::memory::Pool;
+
+/// The most bytes of cached scripts. A client that gets `NOSCRIPT` for an evicted script loads it again.
+const CACHE_BYTES_MAX: usize = 32 << 20;
 /// Scripts that run at a time. Each takes a thread, and may take as much memory as its limit allows.
 const RUNNING_MAX: usize = 4;
+/// The slow scripts of one partition leave an interpreter for the other partitions.
+const RUNNING_PER_PARTITION_MAX: usize = RUNNING_MAX - 1;
 
 /// The scripts of a node. Cheap to clone.
 #[derive(Clone)]
@@ -22,6 +28,7 @@ pub(crate) struct Scripts {
     cache: Arc<Cache<ScriptId, Script, ByLength>>,
     idle: Arc<Mutex<Vec<Lua>>>,
     permits: Arc<Semaphore>,
+    turns: Arc<Mutex<HashMap<Option<PartitionId>, Arc<Semaphore>>>>,
 }
 
 #[derive(Clone)]
@@ -33,14 +40,6 @@ impl Weighter<ScriptId, Script> for ByLength {
     }
 }
 
-impl Default for Scripts {
-    fn default() -> Self {
-        // An estimate of few scripts keeps the cache in few shards, each with space for the longest ones.
-        let cache = Arc::new(Cache::with_weighter(128, CACHE_BYTES, ByLength));
-        Self { cache, idle: Arc::default(), permits: Arc::new(Semaphore::new(RUNNING_MAX)) }
-    }
-}
-
 impl fmt::Debug for Scripts {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_struct("Scripts").field("cached", &self.cache.len()).finish()
@@ -48,6 +47,15 @@ impl fmt::Debug for Scripts {
 }
 
 impl Scripts {
+    /// An empty cache, with a quarter of the size of the pool for transactions.
+    pub fn new(pool: &Pool) -> Self {
+        let cache_bytes = (pool.limit() / 4).min(CACHE_BYTES_MAX) as u64;
+        // An estimate of few scripts keeps the cache in few shards, each with space for the longest ones.
+        let cache = Arc::new(Cache::with_weighter(128, cache_bytes, ByLength));
+        let permits = Arc::new(Semaphore::new(RUNNING_MAX));
+        Self { cache, idle: Arc::default(), permits, turns: Arc::default() }
+    }
+
     /// The cached script with a digest.
     pub fn get(&self, id: ScriptId) -> Option<Script> {
         self.cache.get(&id)
@@ -74,13 +82,31 @@ impl Scripts {
         Ok(())
     }
 
+    /// Waits until a partition may run one more script. Scripts without keys count as one more partition.
+    ///
+    /// Take the turn before anything that partitions share, so that a backlog waits here.
+    pub async fn turn(&self, partition: Option<PartitionId>) -> Option<OwnedSemaphorePermit> {
+        let semaphore = {
+            let mut turns = self.turns.lock().unwrap_or_else(PoisonError::into_inner);
+            let new = || Arc::new(Semaphore::new(RUNNING_PER_PARTITION_MAX));
+            Arc::clone(turns.entry(partition).or_insert_with(new))
+        };
+        semaphore.acquire_owned().await.ok()
+    }
+
     /// An interpreter for use on a blocking thread. If it `will_run` a script, this waits for a permit.
     pub async fn lease(&self, will_run: bool) -> Lease {
         let permit = match will_run {
             true => Arc::clone(&self.permits).acquire_owned().await.ok(),
             false => None,
         };
-        Lease { idle: Arc::clone(&self.idle), lua: None, _permit: permit }
+        Lease {
+            idle: Arc::clone(&self.idle),
+            lua: None,
+            memory_bytes_max: MEMORY_BYTES_MAX,
+            needs_more_memory: false,
+            _permit: permit,
+        }
     }
 }
 
@@ -88,10 +114,22 @@ impl Scripts {
 pub(crate) struct Lease {
     idle: Arc<Mutex<Vec<Lua>>>,
     lua: Option<Lua>,
+    memory_bytes_max: usize,
+    needs_more_memory: bool,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Lease {
+    /// Lowers the memory limit of its scripts.
+    pub fn limit_memory(&mut self, bytes: usize) {
+        self.memory_bytes_max = bytes.min(MEMORY_BYTES_MAX);
+    }
+
+    /// Whether a script was halted at a lowered memory limit. It must run again with the full limit.
+    pub fn needs_more_memory(&self) -> bool {
+        self.needs_more_memory
+    }
+
     fn lua(&mut self) -> Result<&mut Lua, Reply> {
         let idle = || self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let lua = self.lua.take().or_else(idle).map_or_else(Lua::new, Ok);
@@ -111,12 +149,37 @@ impl Interpreter for Lease {
         arguments: &[Bytes],
         host: &mut Host<'_>,
     ) -> Result<Reply, Halt> {
-        self.lua().map_err(Halt)?.run(script, keys, arguments, host)
+        let bytes_max = self.memory_bytes_max;
+        let lua = self.lua().map_err(Halt)?;
+        lua.limit_memory(bytes_max);
+        let reply = lua.run(script, keys, arguments, host);
+        self.needs_more_memory |=
+            bytes_max < MEMORY_BYTES_MAX && reply.as_ref().is_err_and(kvlua::is_memory_limit);
+        reply
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).extend(self.lua.take());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn one_partition_cannot_take_all_interpreters() {
+        let scripts = Scripts::new(&Pool::new(32 << 20));
+        let start = |partition| {
+            let turn = scripts.turn(Some(PartitionId::new(partition))).now_or_never()?;
+            Some((turn, scripts.lease(true).now_or_never()?))
+        };
+        let running: Vec<_> = std::iter::from_fn(|| start(0)).collect();
+        assert_eq!(running.len(), RUNNING_PER_PARTITION_MAX);
+        assert!(start(1).is_some());
     }
 }

@@ -21,6 +21,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::timeout_at;
 
 use super::counters::ServedCounters;
+use super::events::EventReads;
 use super::scan::Listings;
 use super::scripts::Scripts;
 use super::sizes::check_key;
@@ -33,6 +34,7 @@ use crate::rate_limits::{Limiter, RatesByPrefix};
 use crate::rpc::messages::PeerRefusal;
 use crate::rpc::timings::WriteTimings;
 use crate::runtime::clock;
+use crate::runtime::memory::Purpose;
 use crate::transport::Answerer;
 use crate::view::ViewHandle;
 
@@ -63,6 +65,7 @@ pub(crate) struct LocalStore {
     pub faults: Faults,
     pub listings: Listings,
     pub disk_reads: DiskReads,
+    pub event_reads: EventReads,
     pub transactions: TransactionQueues,
     pub scripts: Scripts,
     /// The node is about to stop and executes nothing any more.
@@ -539,18 +542,26 @@ impl LocalStore {
     ) -> Result<Option<Bytes>, PeerRefusal> {
         self.counters.disk.increment(1);
         let (database, key) = (self.database.clone(), key.clone());
-        let permit = Arc::clone(&self.disk_reads.0).acquire_owned().await;
+        let permits = self.permits_for(self.value_bytes_max, DISK_READS_MAX);
+        let permit = Arc::clone(&self.disk_reads.0).acquire_many_owned(permits).await;
         let (pacer, began) = (self.core.pacer().clone(), Instant::now());
         let read = move || {
-            let _permit = permit;
-            database
-                .get(partition, generation, &key)
-                .inspect(|_| pacer.note_disk_read(began.elapsed()))
+            let record = database.get(partition, generation, &key);
+            // The record counts until the waiting task has received it.
+            (record.inspect(|_| pacer.note_disk_read(began.elapsed())), permit)
         };
         match tokio::task::spawn_blocking(read).await {
-            Ok(read) => read.map_err(|error| self.failed(partition, &error)),
+            Ok((read, _permit)) => read.map_err(|error| self.failed(partition, &error)),
             Err(interrupted) => Err(PeerRefusal::Storage { reason: interrupted.to_string() }),
         }
+    }
+
+    /// How many of a semaphore's permits a read takes that may return this many bytes. All permits together stand for
+    /// twice the pool for scans, because few reads are as large as they may be. Two reads always fit.
+    pub(super) fn permits_for(&self, bytes_max: usize, permits_total: usize) -> u32 {
+        let budget = 2 * self.core.memory().pool(Purpose::Scans).limit();
+        let permits = (permits_total * bytes_max).div_ceil(budget.max(1));
+        u32::try_from(permits.clamp(1, permits_total / 2)).expect("there are few permits")
     }
 
     /// The answer to a read that the store cannot serve.

@@ -9,8 +9,9 @@
 
 mod queues;
 
+use std::cell::Cell;
 use std::collections::VecDeque;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -36,6 +37,9 @@ use queues::Waiting;
 
 /// A round takes no further transaction after this time, so that a slow script delays few others.
 const ROUND_TIME_MAX: Duration = Duration::from_millis(20);
+
+/// The longest that a round's thread waits for its partition's majority to confirm a read. Scaled.
+const CONFIRM_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A round that has run, but is not committed yet.
 #[derive(Default)]
@@ -64,7 +68,8 @@ impl LocalStore {
             self.confirm(partition, deadline).await?;
         }
         let (tag, (reply, verdict)) = (tag_of(anchor), oneshot::channel());
-        if self.transactions.push(&tag, transaction, deadline, reply)? {
+        let memory = self.transactions.admit(partition, transaction.size(), deadline).await?;
+        if self.transactions.push(&tag, transaction, deadline, reply, memory) {
             tokio::spawn(self.clone().drive(partition, tag));
         }
         let verdict = timeout_at(deadline.into(), verdict).await;
@@ -77,16 +82,26 @@ impl LocalStore {
         transaction: Transaction,
         deadline: Instant,
     ) -> Option<Verdict> {
-        let mut lease = timeout_at(deadline.into(), self.scripts.lease(true)).await.ok()?;
-        let context = self.context();
-        let run = move || {
-            let mut source = |_: &Bytes| Err(Unreadable);
-            let mut round = Round::new(context, &mut source);
-            let ran = round.run(&transaction, &mut lease);
-            rejections::note_in_scripts(round.rejected());
-            ran.ok().map(|ran| ran.verdict)
-        };
-        tokio::task::spawn_blocking(run).await.ok()?
+        let transaction = Arc::new(transaction);
+        let _turn = timeout_at(deadline.into(), self.scripts.turn(None)).await.ok()?;
+        for is_large in [false, true] {
+            let allowance = self.transactions.allowance(is_large);
+            let allowance = timeout_at(deadline.into(), allowance).await.ok()?;
+            let mut lease = timeout_at(deadline.into(), self.scripts.lease(true)).await.ok()?;
+            lease.limit_memory(allowance.script_bytes);
+            let (context, transaction) = (self.context(), Arc::clone(&transaction));
+            let run = move || {
+                let mut source = |_: &Bytes| Err(Unreadable);
+                let mut round = Round::new(context, &mut source);
+                let ran = round.run(&transaction, &mut lease);
+                rejections::note_in_scripts(round.rejected());
+                (!lease.needs_more_memory()).then_some(ran)
+            };
+            if let Some(ran) = tokio::task::spawn_blocking(run).await.ok()? {
+                return ran.ok().map(|ran| ran.verdict);
+            }
+        }
+        None
     }
 
     /// Passes an admitted write to the core, now or after the round that its tag is in.
@@ -111,19 +126,30 @@ impl LocalStore {
         &self,
         partition: PartitionId,
         tag: &Bytes,
-        waiting: VecDeque<Waiting>,
+        mut waiting: VecDeque<Waiting>,
     ) -> VecDeque<Waiting> {
         let deadline = waiting.iter().map(|it| it.deadline).max().unwrap_or_else(Instant::now);
-        let lease = self.scripts.lease(waiting.iter().any(|it| it.transaction.has_script())).await;
+        let is_large = waiting.iter().any(|it| it.is_large);
+        let has_script = waiting.iter().any(|it| it.transaction.has_script());
+        let turn = if has_script { self.scripts.turn(Some(partition)).await } else { None };
+        let allowance = self.transactions.allowance(is_large).await;
+        let mut lease = self.scripts.lease(has_script).await;
+        lease.limit_memory(allowance.script_bytes);
         let permit = self.transactions.thread().await;
+        // Their clients have timed out meanwhile.
+        waiting.retain(|it| it.deadline > Instant::now());
+        let read_bytes_max = allowance.read_bytes;
         let (store, runtime) = (self.clone(), Handle::current());
         let prepare = move || {
             let read = |key: &Bytes| store.read_blocking(&runtime, partition, key, deadline);
-            store.prepare(waiting, lease, read)
+            store.prepare(waiting, lease, read_bytes_max, read)
         };
         let Prepared { ran, batch, mut rest } =
             tokio::task::spawn_blocking(prepare).await.unwrap_or_default();
-        drop(permit);
+        let reply_bytes: usize = ran.iter().map(|(_, ran)| ran.verdict.size()).sum();
+        let batch_bytes: usize = batch.iter().map(Write::size).sum();
+        let _memory = self.transactions.charge(reply_bytes + batch_bytes);
+        drop((permit, allowance, turn));
         let committed = self.commit(partition, tag, batch, deadline).await;
         let has_writer = ran.iter().any(|(_, ran)| ran.has_written);
         let mut again = VecDeque::new();
@@ -145,19 +171,29 @@ impl LocalStore {
         &self,
         mut rest: VecDeque<Waiting>,
         mut lease: Lease,
+        read_bytes_max: usize,
         read: impl Fn(&Bytes) -> Result<Option<Record>, PeerRefusal>,
     ) -> Prepared {
-        let failure = std::cell::Cell::new(None);
-        let mut source = |key: &Bytes| {
-            read(key).map_err(|refusal| {
+        let (failure, read_bytes) = (Cell::new(None), Cell::new(0_usize));
+        let mut source = |key: &Bytes| -> Result<Option<Record>, Unreadable> {
+            let record = read(key).map_err(|refusal| {
                 failure.set(Some(refusal));
                 Unreadable
-            })
+            })?;
+            read_bytes.set(read_bytes.get() + record.as_ref().map_or(0, |it| it.value.len()));
+            if read_bytes.get() > read_bytes_max { Err(Unreadable) } else { Ok(record) }
         };
         let (mut round, began) = (Round::new(self.context(), &mut source), Instant::now());
         let mut ran = Vec::with_capacity(rest.len());
-        while let Some(waiting) = rest.pop_front() {
-            match round.run(&waiting.transaction, &mut lease) {
+        while let Some(mut waiting) = rest.pop_front() {
+            let result = round.run(&waiting.transaction, &mut lease);
+            if read_bytes.get() > read_bytes_max || lease.needs_more_memory() {
+                // It was stopped, and has left nothing in the round.
+                waiting.is_large = true;
+                rest.push_front(waiting);
+                break;
+            }
+            match result {
                 Ok(result) => ran.push((waiting, result)),
                 Err(NotRun::Unreadable) => {
                     waiting.answer(Err(failure.take().unwrap_or(PeerRefusal::NotNow)));
@@ -193,6 +229,7 @@ impl LocalStore {
     ) -> Result<Option<Record>, PeerRefusal> {
         let how = Consistency::Linearizable;
         let stored = self.read_quickly(partition, key, how).unwrap_or_else(|| {
+            let deadline = deadline.min(Instant::now() + self.view.scaled(CONFIRM_TIME_MAX));
             // Unlike `block_on`, a task does not panic if the runtime stops.
             let (store, key, (sender, receiver)) = (self.clone(), key.clone(), mpsc::channel());
             runtime.spawn(

@@ -1,6 +1,6 @@
 //! Whole partitions: read from any replica as they are at one moment, and filled from a backup.
 //!
-//! A reader holds a snapshot of the store, so that writes go on. It has a thread of low priority, and goes no faster than
+//! A reader holds a snapshot of the store, so that writes go on. It has a thread of its own, and goes no faster than
 //! it was told to, nor than the pacer allows.
 
 use std::collections::BTreeMap;
@@ -26,7 +26,7 @@ use super::{RequestOptions, Router};
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
 use crate::runtime::fatal::AbortOnPanic;
-use crate::runtime::threads::lower_priority;
+use crate::runtime::memory::Purpose;
 
 /// Partitions that are read at a time.
 pub(super) const READERS_MAX: usize = 4;
@@ -37,10 +37,10 @@ pub(super) const SNAPSHOTS_MAX: usize = 1024;
 const PIECE_BYTES: usize = 256 << 10;
 /// Pieces that wait to be sent.
 const PIECES_MAX: usize = 4;
+/// A reader ends if its client takes no piece for this long.
+const STALL_MAX: Duration = Duration::from_secs(60);
 /// Whoever waits for the next piece hears something at least this often.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(2);
-/// Steps of `nice` by which clients go first.
-const NICENESS: i32 = 10;
 /// Pause between two looks at a replica that is behind.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
@@ -60,10 +60,6 @@ impl Router {
         deadline: Instant,
     ) -> Result<Contents, RequestError> {
         let partition = wanted.partition;
-        let places = if wanted.is_digest { &self.snapshots } else { &self.readers };
-        // A reader gives its place back only after its last piece has left, when its client may have asked again already.
-        let place = timeout_at(deadline.into(), Arc::clone(places).acquire_owned()).await;
-        let Ok(Ok(place)) = place else { return Err(RequestError::Overloaded) };
         let index = match wanted.is_newest {
             true => self.newest_index(partition, deadline).await?,
             false => LogIndex(0),
@@ -79,6 +75,11 @@ impl Router {
             }
             sleep(LOOK_EVERY).await;
         }
+        // Taken only now, so that waiting for a partition without a leader holds no place.
+        let places = if wanted.is_digest { &self.snapshots } else { &self.readers };
+        // A reader gives its place back only after its last piece has left, when its client may have asked again already.
+        let place = timeout_at(deadline.into(), Arc::clone(places).acquire_owned()).await;
+        let Ok(Ok(place)) = place else { return Err(RequestError::Overloaded) };
         let (database, group) = (self.store.database.clone(), GroupId::of_partition(partition));
         let opened = tokio::task::spawn_blocking(move || {
             let point = database.read_point();
@@ -94,7 +95,9 @@ impl Router {
         let (point, (record, progress)) = opened.ok_or_else(|| self.not_here(partition))?;
         let PartitionState { version, offset, .. } = progress.state;
         let clock_ms = progress.state.wall_ms();
-        let (pieces, receiver) = mpsc::channel(PIECES_MAX);
+        let (pieces, unsent) = mpsc::channel(PIECES_MAX);
+        let (sender, receiver) = mpsc::channel(1);
+        tokio::spawn(forward(unsent, sender));
         let reader = Reader {
             store: self.store.clone(),
             point,
@@ -181,6 +184,20 @@ impl Router {
     }
 }
 
+/// Passes pieces on until the client disconnects or stalls. The reader then finds its channel closed.
+async fn forward(mut pieces: mpsc::Receiver<Bytes>, client: mpsc::Sender<Bytes>) {
+    loop {
+        let piece = tokio::select! {
+            piece = pieces.recv() => piece,
+            () = client.closed() => None,
+        };
+        let Some(piece) = piece else { return };
+        if client.send_timeout(piece, STALL_MAX).await.is_err() {
+            return;
+        }
+    }
+}
+
 /// Cuts records into what one entry takes; one without records, if there are none.
 fn entries(records: Vec<Restored>) -> Vec<Vec<Restored>> {
     let mut entries = vec![Vec::new()];
@@ -232,7 +249,6 @@ impl Reader {
         let started = thread.spawn(move || {
             let _abort = AbortOnPanic("a thread that reads a partition");
             let _turn = turn;
-            lower_priority(NICENESS);
             if let Err(error) = self.read() {
                 self.store.failed(partition, &error);
             }
@@ -289,11 +305,17 @@ impl Reader {
         Ok(())
     }
 
+    /// Sends a large record in slices, so that the queue does not hold several such records.
     fn hand_on(&self, piece: &mut BytesMut) -> ControlFlow<()> {
-        match self.pieces.blocking_send(piece.split().freeze()) {
-            Ok(()) => ControlFlow::Continue(()),
-            Err(_gone) => ControlFlow::Break(()),
+        let mut rest = piece.split().freeze();
+        let _memory = self.store.core.memory().pool(Purpose::Scans).charge(rest.len());
+        while !rest.is_empty() {
+            let slice = rest.split_to(rest.len().min(2 * PIECE_BYTES));
+            if self.pieces.blocking_send(slice).is_err() {
+                return ControlFlow::Break(());
+            }
         }
+        ControlFlow::Continue(())
     }
 }
 

@@ -1,15 +1,19 @@
 //! Routes the requests of watches to the nodes that have the events.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use bytes::Bytes;
+use futures_util::future::join_all;
 use kvcore::GroupId;
+use kvcore::partition::Record;
 use placement::{NodeId, PartitionId};
+use tokio::time::timeout_at;
 
-use super::request::Request;
-use super::{RequestOptions, Router};
+use super::request::{Read, Request};
+use super::{Consistency, RequestOptions, Router};
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
-use crate::rpc::events::{EventCursor, EventsFound, Kept, ON_THE_WAY};
+use crate::rpc::events::{EventCursor, EventsFound, Kept, ON_THE_WAY, Probe};
 use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
 
 /// A request to have a partition's events kept.
@@ -41,43 +45,93 @@ impl Request for Keep {
 }
 
 impl Router {
-    /// Has a partition keep its events.
+    /// Makes a partition keep its events. Also returns the leader.
     pub(crate) async fn keep_events(
         &self,
         partition: PartitionId,
         deadline: Instant,
-    ) -> Result<Kept, RequestError> {
+    ) -> Result<(Kept, NodeId), RequestError> {
         let options = RequestOptions { direct: false, deadline };
-        let (kept, _) =
-            self.route(GroupId::of_partition(partition), Keep { partition }, options).await?;
-        Ok(kept)
+        self.route(GroupId::of_partition(partition), Keep { partition }, options).await
     }
 
-    /// What a node has to tell; waits until there is something, or the deadline. If it does not answer, others have to
-    /// be asked about all of it.
+    /// Requests events from a node, which waits for some until `wait_until`. If a peer has not responded `grace` after
+    /// that, all partitions are `elsewhere`.
     pub(crate) async fn events(
         &self,
         node: NodeId,
         cursors: Vec<EventCursor>,
-        deadline: Instant,
+        wait_until: Instant,
+        grace: Duration,
     ) -> EventsFound {
         if node == self.node.id() {
-            return self.store.events(cursors, deadline).await;
+            return self.store.events(cursors, wait_until).await;
         }
         let elsewhere = cursors.iter().map(|cursor| cursor.partition).collect();
-        let give_up = deadline + ON_THE_WAY;
-        match self.peers.call(node, PeerRequest::Events { cursors }, give_up).await {
-            Ok(PeerAnswer::Events(found)) => found,
-            Ok(PeerAnswer::AnchoredEvents(found, anchors)) => EventsFound { anchors, ..found },
-            Ok(_) | Err(_) => EventsFound { elsewhere, ..EventsFound::default() },
+        // The peer derives its wait from the deadline of the call.
+        let call = self.peers.call(node, PeerRequest::Events { cursors }, wait_until + ON_THE_WAY);
+        match timeout_at((wait_until + grace).into(), call).await {
+            Ok(Ok(PeerAnswer::Events(found))) => found,
+            Ok(Ok(PeerAnswer::AnchoredEvents(found, anchors))) => EventsFound { anchors, ..found },
+            Ok(Ok(_) | Err(_)) | Err(_) => EventsFound { elsewhere, ..EventsFound::default() },
         }
     }
 
-    /// The nodes that can tell a partition's events, this one first.
-    pub(crate) fn tellers(&self, partition: PartitionId) -> Vec<NodeId> {
-        let here = self.store.replica(partition).map(|_| self.node.id());
-        let owners = self.view().map(|view| view.owners(partition).collect::<Vec<_>>());
-        let owners = owners.into_iter().flatten().filter(|owner| Some(*owner) != here);
-        here.into_iter().chain(owners).collect()
+    /// The node to poll for a partition's events: this node if its replica is current, else the node that served them
+    /// `last`, else another replica. None once all have `failed`.
+    pub(crate) fn event_source(
+        &self,
+        partition: PartitionId,
+        last: NodeId,
+        failed: &[NodeId],
+    ) -> Option<NodeId> {
+        let here = self.node.id();
+        let is_unchanged = failed.is_empty() && last == here;
+        if is_unchanged || (!failed.contains(&here) && self.store.has_current_events(partition)) {
+            return Some(here);
+        }
+        if failed.is_empty() {
+            return Some(last);
+        }
+        let view = self.view()?;
+        self.choose(&view, GroupId::of_partition(partition), None, failed)
+    }
+
+    /// Queries all owners of a partition, and waits at most `grace` for each.
+    pub(crate) async fn probe(&self, partition: PartitionId, grace: Duration) -> Probe {
+        let Some(view) = self.view() else { return Probe::default() };
+        let (owners, now): (Vec<NodeId>, _) = (view.owners(partition).collect(), Instant::now());
+        let mut requests = Vec::new();
+        for &node in &owners {
+            requests.push(self.events(node, vec![EventCursor::probe(partition)], now, grace));
+        }
+        let responses = join_all(requests).await;
+        let mut probe = Probe::default();
+        for (node, found) in owners.into_iter().zip(responses) {
+            probe.has_leader |= found.elsewhere.is_empty();
+            probe.newest = probe.newest.max(found.news.first().map(|news| (news.through, node)));
+        }
+        probe
+    }
+
+    /// Reads a key's record as one node has it. None if that node cannot serve it.
+    pub(crate) async fn read_replica(
+        &self,
+        node: NodeId,
+        partition: PartitionId,
+        key: &Bytes,
+        deadline: Instant,
+    ) -> Option<Option<Record>> {
+        let consistency = Consistency::Stale;
+        let stored = if node == self.node.id() {
+            match self.store.read_quickly(partition, key, consistency) {
+                Some(stored) => stored,
+                None => self.store.read(partition, key, consistency, deadline).await,
+            }
+        } else {
+            let request = Read { partition, key: key.clone(), consistency }.to_peer();
+            Read::answer(self.peers.call(node, request, deadline).await.ok()?)
+        };
+        stored.ok()?.record.map(Record::decode).transpose().ok()
     }
 }

@@ -13,6 +13,7 @@ mod events;
 mod follower_reads;
 mod hints;
 mod merge;
+mod outages;
 mod read_only;
 mod request;
 mod route;
@@ -49,6 +50,7 @@ use coalesce::Coalesced;
 use counts::RouteCounts;
 use hints::LeaderHints;
 pub use kvapi::Consistency;
+use outages::Outages;
 use request::{Order, Read, Shares, Transfer, Write};
 pub use scan::KeyPage;
 use silent::SilentNodes;
@@ -97,8 +99,11 @@ pub struct Router {
     peers: Peers,
     hints: LeaderHints,
     silent: SilentNodes,
+    outages: Outages,
     routed: RouteCounts,
     listings: Semaphore,
+    /// Turns of the listings that do not fit into their memory pool.
+    large_listings: Semaphore,
     /// Places for those who read whole partitions.
     readers: Arc<Semaphore>,
     /// Places for those who have a snapshot of one, and wait to read it.
@@ -118,14 +123,17 @@ impl Router {
         let (reads, indexes) = (Coalesced::default(), Coalesced::default());
         let readers = Arc::new(Semaphore::new(backup::READERS_MAX));
         let snapshots = Arc::new(Semaphore::new(backup::SNAPSHOTS_MAX));
+        let outages = Outages::new(store.core.memory());
         Self {
             node,
             store,
             peers,
             hints,
             silent,
+            outages,
             routed,
             listings,
+            large_listings: Semaphore::new(scan::LARGE_LISTINGS_MAX),
             readers,
             snapshots,
             reads,

@@ -27,6 +27,16 @@ pub(super) trait Request: Clone + Send + Sync {
         Self::IS_READ
     }
 
+    /// Whether only a leader can execute it.
+    fn needs_leader(&self) -> bool {
+        true
+    }
+
+    /// The bytes of its payload, if they depend on a client's data.
+    fn bytes(&self) -> usize {
+        0
+    }
+
     /// Executes it on this node.
     fn execute(
         self,
@@ -53,6 +63,10 @@ impl Request for Write {
 
     fn is_repeatable(&self) -> bool {
         self.command.is_once()
+    }
+
+    fn bytes(&self) -> usize {
+        self.command.size()
     }
 
     async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Written, PeerRefusal> {
@@ -84,6 +98,10 @@ pub(super) struct Read {
 impl Request for Read {
     type Answer = Stored;
     const IS_READ: bool = true;
+
+    fn needs_leader(&self) -> bool {
+        self.consistency == Consistency::Linearizable
+    }
 
     async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Stored, PeerRefusal> {
         store.read(self.partition, &self.key, self.consistency, deadline).await

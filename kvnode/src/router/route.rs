@@ -9,6 +9,7 @@ use kvcore::partition::Command;
 use placement::NodeId;
 use tokio::time::sleep;
 
+use super::outages::LARGE_REQUEST_BYTES;
 use super::request::Request;
 use super::{RequestOptions, Router};
 use crate::rpc::error::RequestError;
@@ -66,7 +67,16 @@ impl Router {
         let mut attempt = self.node.view().scaled(ATTEMPT);
         let mut was_late = false;
         let expected = self.known_leader(group);
+        let tracked = group.partition().filter(|_| !direct && request.needs_leader());
+        // Lets the request wait for an unavailable partition.
+        let mut permit = None;
         loop {
+            if permit.is_none()
+                && let Some(partition) = self.first_unavailable(tracked.as_slice())
+            {
+                permit =
+                    Box::pin(self.admit_in_outage(partition, request.bytes(), deadline)).await?;
+            }
             let view = self.view().ok_or(RequestError::NotInitialised)?;
             let here = self.node.id();
             let to = if direct { Some(here) } else { self.choose(&view, group, named, &asked) };
@@ -88,6 +98,11 @@ impl Router {
             };
             let answer = if to == here {
                 Ok(request.clone().execute(&self.store, give_up).await)
+            } else if let Some(partition) =
+                tracked.filter(|_| permit.is_none() && request.bytes() >= LARGE_REQUEST_BYTES)
+            {
+                let message = request.clone().to_peer();
+                Box::pin(self.forward_large(to, partition, message, give_up)).await.map(Q::answer)
             } else {
                 self.peers.call(to, request.clone().to_peer(), give_up).await.map(Q::answer)
             };
@@ -115,6 +130,7 @@ impl Router {
                 Ok(Err(refusal)) => self.after_refusal(group, &request, refusal),
                 Ok(Ok(answer)) => {
                     self.note_leader(group, Some(to));
+                    self.note_successes(tracked.as_slice());
                     if group.partition().is_some() {
                         // A leader that was asked last for its silence was known all the same.
                         let is_misrouted = asked.len() > 1 && expected != Some(to);
@@ -124,6 +140,9 @@ impl Router {
                 }
                 Err(error) => after_failure(&request, error),
             };
+            if matches!(next, Next::Ask(_) | Next::Give(RequestError::OutcomeUnknown)) {
+                self.note_failures(tracked.as_slice());
+            }
             match next {
                 Next::Ask(_) if Instant::now() >= deadline => return Err(no_leader(group)),
                 Next::Ask(leader) if direct => return Err(self.not_leader(&view, group, leader)),

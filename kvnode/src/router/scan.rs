@@ -2,8 +2,12 @@
 //!
 //! Every leader merges what its own partitions have; the node that was asked merges what the leaders answer. All is
 //! asked for in small shares and again where a share is used up, so that a page costs about what is on it.
+//!
+//! The shares count against the memory pool for scans as they arrive. A listing that does not fit drops what it has, and
+//! starts again with one of a few turns for large listings.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -20,10 +24,19 @@ use super::route::{ATTEMPT, PAUSE_FIRST, PAUSE_LONGEST, no_leader};
 use crate::rpc::error::RequestError;
 use crate::rpc::listing::{KeyRange, Listed};
 use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::runtime::memory::{Permit, Pool, Purpose};
 use crate::transport::{CallError, NotSent};
 
 /// Listings that a node puts together at a time; the others wait. Each holds some pages in memory.
 pub(super) const LISTINGS_MAX: usize = 32;
+/// Listings that may exceed the memory pool at a time.
+pub(super) const LARGE_LISTINGS_MAX: usize = 2;
+/// A listing may hold this much even if the pool is full.
+const SMALL_LISTING_BYTES: usize = 128 << 10;
+/// The most that a large listing fetches from several partitions at once, if each returns a value of the maximum size.
+const LARGE_FETCH_BYTES_MAX: usize = 16 << 20;
+/// Listings that may wait for unavailable partitions at a time.
+const WAITING_LISTINGS_MAX: usize = LISTINGS_MAX / 4;
 /// Partitions that are asked at a time where the last ones had next to nothing.
 const PARTITIONS_AT_ONCE_MAX: usize = 32;
 
@@ -42,6 +55,30 @@ pub struct KeyPage {
 /// Partitions that one node answered for.
 type Answered = (Vec<PartitionId>, Listed);
 
+/// One attempt to assemble a page.
+struct Listing<'a> {
+    deadline: Instant,
+    /// Whether it has a turn for large listings.
+    is_large: bool,
+    pool: &'a Pool,
+    memory: Mutex<Permit>,
+}
+
+impl Listing<'_> {
+    /// Counts a share that has arrived, or drops it if it does not fit.
+    fn admit(&self, listed: Listed) -> Result<Listed, RequestError> {
+        let bytes: usize = listed.records.iter().map(|(key, it)| key.len() + it.len()).sum();
+        let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
+        let total = memory.bytes() + bytes;
+        let fits = total <= SMALL_LISTING_BYTES || self.pool.used() + bytes <= self.pool.limit();
+        if !fits && !self.is_large {
+            return Err(RequestError::Overloaded);
+        }
+        memory.resize(total);
+        Ok(listed)
+    }
+}
+
 impl Router {
     /// Lists keys with their records. Each partition's part is as new as a linearizable read; there is no snapshot
     /// over partitions.
@@ -55,9 +92,25 @@ impl Router {
         skipped: &BTreeSet<PartitionId>,
         deadline: Instant,
     ) -> Result<KeyPage, RequestError> {
-        let Ok(Ok(_turn)) = timeout_at(deadline.into(), self.listings.acquire()).await else {
-            return Err(RequestError::Overloaded);
-        };
+        let pool = self.store.core.memory().pool(Purpose::Scans);
+        for (turns, is_large) in [(&self.listings, false), (&self.large_listings, true)] {
+            let Ok(Ok(_turn)) = timeout_at(deadline.into(), turns.acquire()).await else { break };
+            let listing = Listing { deadline, is_large, pool, memory: Mutex::new(pool.charge(0)) };
+            match self.list_once(range.clone(), order, skipped, &listing).await {
+                Err(RequestError::Overloaded) if Instant::now() < deadline => {}
+                page => return page,
+            }
+        }
+        Err(RequestError::Overloaded)
+    }
+
+    async fn list_once(
+        &self,
+        range: KeyRange,
+        order: ScanOrder,
+        skipped: &BTreeSet<PartitionId>,
+        listing: &Listing<'_>,
+    ) -> Result<KeyPage, RequestError> {
         let view = self.view().ok_or(RequestError::NotInitialised)?;
         let all = view.ring.partition_bits().partitions();
         let mut partitions: Vec<PartitionId> = match key_tag(&range.prefix) {
@@ -66,8 +119,8 @@ impl Router {
         };
         partitions.retain(|partition| !skipped.contains(partition));
         match order {
-            ScanOrder::Key => self.list_by_key(partitions, range, deadline).await,
-            ScanOrder::Partition => self.list_by_partition(partitions, range, deadline).await,
+            ScanOrder::Key => self.list_by_key(partitions, range, listing).await,
+            ScanOrder::Partition => self.list_by_partition(partitions, range, listing).await,
         }
     }
 
@@ -75,7 +128,7 @@ impl Router {
         &self,
         partitions: Vec<PartitionId>,
         range: KeyRange,
-        deadline: Instant,
+        listing: &Listing<'_>,
     ) -> Result<KeyPage, RequestError> {
         let mut page = PageInMaking::new(&range);
         let mut merge = Merge::default();
@@ -83,7 +136,7 @@ impl Router {
         loop {
             if let Some((partitions, after)) = wanted.take() {
                 let range = KeyRange { after, ..page.rest(&range) };
-                for (partitions, listed) in self.ask(partitions, &range, deadline).await? {
+                for (partitions, listed) in self.ask(partitions, &range, listing).await? {
                     let last = listed.records.last().map(|(key, _)| key.clone());
                     let rest = listed.more.then(|| (partitions, last.or(range.after.clone())));
                     merge.add(listed.records, rest);
@@ -104,7 +157,7 @@ impl Router {
         &self,
         mut partitions: Vec<PartitionId>,
         range: KeyRange,
-        deadline: Instant,
+        listing: &Listing<'_>,
     ) -> Result<KeyPage, RequestError> {
         let mut page = PageInMaking::new(&range);
         let (mut after, mut is_begun) = (range.after.clone(), false);
@@ -115,6 +168,10 @@ impl Router {
             is_begun = partitions.first() == Some(&reached);
         }
         after = after.filter(|_| is_begun);
+        let at_once_max = match listing.is_large && !range.keys_only {
+            true => LARGE_FETCH_BYTES_MAX / self.store.value_bytes_max.max(1),
+            false => PARTITIONS_AT_ONCE_MAX,
+        };
         let mut at_once = 1;
         let mut left = &partitions[..];
         while !left.is_empty() {
@@ -124,7 +181,7 @@ impl Router {
                 let after = after.clone().filter(|_| place == 0);
                 let bytes_max = share.bytes_max / u32::try_from(now.len()).unwrap_or(u32::MAX);
                 let range = KeyRange { after, bytes_max, ..share.clone() };
-                async move { self.list_one(*partition, &range, deadline).await }
+                async move { self.list_one(*partition, &range, listing).await }
             });
             for (place, listed) in join_all(asked).await.into_iter().enumerate() {
                 let mut listed = listed?;
@@ -144,11 +201,11 @@ impl Router {
                         break;
                     }
                     let range = KeyRange { after: reached.clone(), ..page.rest(&range) };
-                    listed = self.list_one(now[place], &range, deadline).await?;
+                    listed = self.list_one(now[place], &range, listing).await?;
                 }
             }
             left = &left[now.len()..];
-            at_once = (2 * at_once).min(PARTITIONS_AT_ONCE_MAX);
+            at_once = (2 * at_once).min(at_once_max.clamp(1, PARTITIONS_AT_ONCE_MAX));
         }
         Ok(page.finish(false))
     }
@@ -157,9 +214,9 @@ impl Router {
         &self,
         partition: PartitionId,
         range: &KeyRange,
-        deadline: Instant,
+        listing: &Listing<'_>,
     ) -> Result<Listed, RequestError> {
-        let mut answers = self.ask(vec![partition], range, deadline).await?;
+        let mut answers = self.ask(vec![partition], range, listing).await?;
         Ok(answers.pop().map(|(_, listed)| listed).unwrap_or_default())
     }
 
@@ -168,8 +225,10 @@ impl Router {
         &self,
         mut partitions: Vec<PartitionId>,
         range: &KeyRange,
-        deadline: Instant,
+        listing: &Listing<'_>,
     ) -> Result<Vec<Answered>, RequestError> {
+        // The permit lets the listing wait for an unavailable partition.
+        let (deadline, mut permit) = (listing.deadline, None);
         let mut answers = Vec::new();
         let mut asked: BTreeMap<PartitionId, Vec<NodeId>> = BTreeMap::new();
         let (mut pause, mut patience) = (PAUSE_FIRST, self.node.view().scaled(ATTEMPT));
@@ -177,6 +236,11 @@ impl Router {
             let no_leader = || no_leader(GroupId::of_partition(first));
             if Instant::now() >= deadline {
                 return Err(no_leader());
+            }
+            if permit.is_none()
+                && let Some(partition) = self.first_unavailable(&partitions)
+            {
+                permit = Box::pin(self.admit_listing_in_outage(partition, listing)).await?;
             }
             let view = self.view().ok_or(RequestError::NotInitialised)?;
             let mut by_node: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
@@ -213,7 +277,7 @@ impl Router {
             patience = (patience * 2).min(PATIENCE_LONGEST);
             let calls = by_node.into_iter().map(async |(node, partitions)| {
                 let listed = self.ask_node(node, &partitions, &share, give_up).await;
-                (node, partitions, listed)
+                (node, partitions, listed.and_then(|listed| listing.admit(listed)))
             });
             for (node, mut served, listed) in join_all(calls).await {
                 let mut listed = listed?;
@@ -225,11 +289,26 @@ impl Router {
                 let unserved: BTreeSet<&PartitionId> = partitions.iter().collect();
                 served.retain(|partition| !unserved.contains(partition));
                 if !served.is_empty() {
+                    self.note_successes(&served);
                     answers.push((served, listed));
                 }
             }
+            self.note_failures(&partitions);
         }
         Ok(answers)
+    }
+
+    /// Lets only a few listings keep their turns while they wait for an unavailable partition, and no large ones.
+    async fn admit_listing_in_outage(
+        &self,
+        partition: PartitionId,
+        listing: &Listing<'_>,
+    ) -> Result<Option<Permit>, RequestError> {
+        if listing.is_large {
+            return self.require_leader(partition, listing.deadline).await.map(|()| None);
+        }
+        let bytes = self.outages.waiting.limit() / WAITING_LISTINGS_MAX;
+        self.admit_in_outage(partition, bytes, listing.deadline).await
     }
 
     /// Asks one node. If it does not answer, somebody else has to be asked for all of its partitions.

@@ -19,9 +19,12 @@ use crate::core_handle::{CoreHandle, Input, ReplyTo};
 use crate::observability::hot_keys::HotKeys;
 use crate::rate_limits::Limiter;
 use crate::replica::scan::Listings;
+use crate::replica::scripts::Scripts;
 use crate::replica::store::LocalStore;
+use crate::replica::transactions::TransactionQueues;
 use crate::rpc::error::{Outcome, RequestError};
 use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::runtime::memory::Pool;
 use crate::transport::tests::support::{CLUSTER, member, registration, socket, state};
 use crate::transport::{Answerer, Listener, PeerService, Peers};
 
@@ -101,7 +104,7 @@ impl PeerService for Peer {
 
 /// Stands in for the core of node 1.
 fn fake_core(script: Script) -> CoreHandle {
-    let handle = CoreHandle::new(kvcore::Shards::ONE);
+    let handle = CoreHandle::new(kvcore::Shards::ONE, Default::default());
     let core = handle.clone();
     std::thread::spawn(move || {
         let mut held: Vec<ReplyTo> = Vec::new();
@@ -177,8 +180,9 @@ async fn setup(scripts: [Script; 3]) -> Setup {
         counters: Default::default(),
         hot_keys: HotKeys::default(),
         disk_reads: Default::default(),
-        transactions: Default::default(),
-        scripts: Default::default(),
+        transactions: TransactionQueues::new(Pool::new(32 << 20)),
+        scripts: Scripts::new(&Pool::new(32 << 20)),
+        event_reads: Default::default(),
         listings: Listings::new().unwrap(),
         limiter: Limiter::default(),
         faults: Faults::NONE,
@@ -353,6 +357,24 @@ async fn without_a_leader_a_write_is_refused_as_not_applied() {
     assert_eq!(error.outcome(), Outcome::NotApplied);
     assert!(began.elapsed() < SHORT + Duration::from_secs(1));
     assert!(setup.scripts.iter().all(|script| (2..40).contains(&script.asked())));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_so_many_requests_keep_waiting_for_a_partition_without_a_leader() {
+    let setup = setup([Script::default(), Script::default(), Script::default()]).await;
+    let (router, key) = (&setup.router, key_of(&setup.router, &[2]));
+    let others = router.outages.waiting.charge(router.outages.waiting.limit());
+    let patient = within(12 * LONG);
+    let error = router.write(put(&key), patient).await.unwrap_err();
+    assert!(matches!(error, RequestError::NoLeader { .. }), "{error:?}");
+    assert!(Instant::now() + LONG < patient.deadline, "it has waited for its deadline");
+
+    drop(others);
+    let partitions = [router.partition_of(&key).unwrap()];
+    assert!(router.first_unavailable(&partitions).is_some());
+    setup.scripts[1].reactions.lock().unwrap().push_back(Reaction::Apply);
+    router.write(put(&key), within(LONG)).await.unwrap();
+    assert_eq!(router.first_unavailable(&partitions), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -26,6 +26,10 @@ struct Transact {
 impl Request for Transact {
     type Answer = Verdict;
 
+    fn bytes(&self) -> usize {
+        self.transaction.size()
+    }
+
     async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Verdict, PeerRefusal> {
         store.transact(self.partition, *self.transaction, deadline).await
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use kvcore::outline::{Anchor, AppliedLog};
 use kvcore::partition::{KeyEvent, WriteOutcome};
 use kvcore::{LogIndex, Version};
-use placement::PartitionId;
+use placement::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
 /// Time for an answer to reach the node that asked: it is sent that much before that node gives up.
@@ -43,7 +43,7 @@ pub struct EventsFound {
     pub news: Vec<PartitionNews>,
     /// Partitions that do not have all of the wanted events any more.
     pub gone: Vec<PartitionId>,
-    /// Partitions that another node has to be asked about.
+    /// Partitions whose replica is missing or has no leader. Such a replica may still have news.
     pub elsewhere: Vec<PartitionId>,
     /// For partitions with news, an entry that is at least as new. On the wire, these follow separately.
     #[serde(skip)]
@@ -61,6 +61,30 @@ pub struct PartitionNews {
     pub through: Version,
     /// The entry that was the last one applied.
     pub seen: LogIndex,
+}
+
+/// What the replicas of a partition report without a leader's help.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Probe {
+    /// The highest version that a replica has applied, and its node.
+    pub newest: Option<(Version, NodeId)>,
+    /// Whether a replica has recently heard from a leader.
+    pub has_leader: bool,
+}
+
+impl EventCursor {
+    /// Requests a replica's version, as news without events. No replica has reached this `kept_since`, so a node
+    /// that does not know probes reports no news.
+    #[must_use]
+    pub fn probe(partition: PartitionId) -> Self {
+        Self { partition, after: Version(0), kept_since: Version(u64::MAX), seen: LogIndex(0) }
+    }
+
+    /// Whether it is a [probe](Self::probe).
+    #[must_use]
+    pub fn is_probe(&self) -> bool {
+        *self == Self::probe(self.partition)
+    }
 }
 
 impl Kept {

@@ -1,12 +1,10 @@
 //! Keeps the allocators from holding much more memory than is in use. RocksDB allocates with the C library, Rust code
 //! with mimalloc.
 
-/// Tunes both allocators. Call it before threads start.
+/// Tunes what does not depend on the configuration. Call it first.
 pub(crate) fn tune() {
     #[cfg(target_os = "linux")]
     disable_huge_pages();
-    #[cfg(all(target_os = "linux", target_env = "gnu"))]
-    limit_arenas();
 }
 
 /// Returns the free memory of the C allocator to the system. It may block allocations for some milliseconds.
@@ -34,17 +32,20 @@ fn disable_huge_pages() {
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, on, unused, unused, unused) };
 }
 
-/// Limits glibc to one arena for every four CPUs, unless `MALLOC_ARENA_MAX` is set.
+/// Limits the number of glibc's arenas, unless `MALLOC_ARENA_MAX` is set. The last call before a second thread starts
+/// takes effect.
 ///
 /// By default threads have separate arenas, and memory that is freed in one cannot be reused in another. Reads, listings
 /// and prefetches fill the block cache from different threads, so the process would grow to several times the cache.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 #[expect(unsafe_code, reason = "no safe wrapper exists for mallopt")]
-fn limit_arenas() {
+pub(crate) fn limit_arenas(arenas: usize) {
     if std::env::var_os("MALLOC_ARENA_MAX").is_none() {
-        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-        let arenas = i32::try_from(cpus.div_ceil(4)).unwrap_or(1);
         // SAFETY: the call takes two integers, and no other thread is running yet.
-        unsafe { libc::mallopt(libc::M_ARENA_MAX, arenas) };
+        unsafe { libc::mallopt(libc::M_ARENA_MAX, i32::try_from(arenas).unwrap_or(1)) };
     }
 }
+
+/// Other C libraries have no arenas to limit.
+#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
+pub(crate) fn limit_arenas(_: usize) {}

@@ -4,4 +4,5 @@ pub(crate) mod allocator;
 pub mod clock;
 pub mod fatal;
 pub mod listen;
+pub mod memory;
 pub(crate) mod threads;

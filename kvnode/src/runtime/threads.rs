@@ -1,4 +1,7 @@
-//! Threads for what takes long: few, of low priority, and not those that reads and writes of single keys wait on.
+//! Threads for long work, apart from those that reads and writes of single keys wait on.
+//!
+//! No thread of a node has a low priority. Any thread that uses the store takes locks that clients' requests need, and
+//! on a busy CPU it would hold them for as long as it waits for its turn. The pacer limits background work instead.
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use thiserror::Error;
@@ -22,17 +25,16 @@ pub(crate) struct Threads {
 pub(crate) struct Stopping;
 
 impl Threads {
-    /// Starts so many threads. They get less of the processor than those that serve clients by so many steps of `nice`.
+    /// Starts so many threads.
     ///
     /// # Errors
     /// When the system starts no thread.
-    pub fn spawn(name: &str, count: usize, niceness: i32) -> std::io::Result<Self> {
+    pub fn spawn(name: &str, count: usize) -> std::io::Result<Self> {
         let (jobs, receiver) = unbounded::<Job>();
         for number in 0..count {
             let receiver: Receiver<Job> = receiver.clone();
             std::thread::Builder::new().name(format!("{name}-{number}")).spawn(move || {
                 let _abort = AbortOnPanic("a thread for long work");
-                lower_priority(niceness);
                 for job in receiver {
                     job();
                 }
@@ -53,16 +55,6 @@ impl Threads {
         });
         self.jobs.send(job).map_err(|_| Stopping)?;
         receiver.await.map_err(|_| Stopping)
-    }
-}
-
-/// Lowers the priority of the calling thread by so many steps of `nice`; what serves clients goes
-/// first.
-pub(crate) fn lower_priority(niceness: i32) {
-    // On Linux the priority is the thread's. Where it cannot be lowered, the thread runs all the
-    // same.
-    if let Err(error) = rustix::process::setpriority_process(None, niceness) {
-        tracing::debug!(%error, "cannot lower the priority of a thread");
     }
 }
 

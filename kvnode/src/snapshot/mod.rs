@@ -3,11 +3,14 @@
 //! The receiver pulls: it requests a few chunks ahead and holds only those in memory. The rate in each direction and
 //! the number of concurrent transfers are limited, and both limits can change during a transfer. Below them,
 //! the pacer of each side decides. Disk work runs on
-//! dedicated low-priority threads. A transfer that waits for its budget reports that, so it does not count as stalled.
+//! dedicated threads. A transfer that waits for its budget reports that, so it does not count as stalled.
 
+mod disk;
 mod limits;
+mod memory;
 mod receive;
 mod serve;
+mod stalled;
 mod throttle;
 
 #[cfg(test)]
@@ -21,14 +24,11 @@ use crate::runtime::threads::Threads;
 
 /// Threads for chunks: enough to keep a disk busy while some wait for a sync or an ingestion.
 const THREADS: usize = 8;
-/// How much less of the processor they get than those that serve clients (`nice`): as little as there is, a few MiB/s of
-/// a busy core.
-const NICENESS: i32 = 19;
 
 /// Starts the threads that copies run on.
 ///
 /// # Errors
 /// When the system starts no thread.
 pub(crate) fn threads() -> std::io::Result<Threads> {
-    Threads::spawn("copy", THREADS, NICENESS)
+    Threads::spawn("copy", THREADS)
 }

@@ -2,6 +2,9 @@
 //!
 //! A broken connection loses only the chunks in flight. If the source is unreachable for too long, the attempt ends and
 //! the core decides what happens next. The chunks received so far are kept.
+//!
+//! A transfer proceeds in short rounds. Before each round it waits for disk space, then for memory. It never waits for
+//! either while it holds memory, so transfers take turns and cannot deadlock.
 
 use std::collections::HashMap;
 use std::io;
@@ -10,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use futures_util::stream::FuturesOrdered;
 use kvcore::cluster::{CopyLimits, Health};
 use kvcore::message::CopyFailure;
 use kvcore::snapshot::SnapshotManifest;
@@ -23,7 +27,10 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
+use super::disk::{Claim, DiskClaims, Fit, disk_bytes_left};
 use super::limits::{Slots, of_voters};
+use super::memory::ChunkMemory;
+use super::stalled::StalledSources;
 use super::throttle::{Direction, Throttle};
 use crate::core_handle::CoreHandle;
 use crate::observability::log_once::LogOnce;
@@ -32,13 +39,17 @@ use crate::runtime::threads::{Stopping, Threads};
 use crate::transport::{CallError, NotSent, Peers};
 use crate::view::{View, ViewHandle};
 
-/// Chunks asked for ahead: with chunks of about a megabyte, the memory of a copy.
+/// Chunks that are requested at a time, if the memory allows.
 const WINDOW: usize = 3;
-/// Time for one chunk to come.
+/// A round requests no further chunk after this time, so that the next transfer gets the memory.
+const ROUND: Duration = Duration::from_millis(500);
+/// The least and the most memory that is reserved for a chunk, whatever the source announces.
+const CHUNK_BYTES_MIN: usize = 64 << 10;
+const CHUNK_BYTES_MAX: usize = 32 << 20;
+/// An attempt ends if a chunk takes longer. Time in which this node or the source waits for its budget does not count.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// An attempt without a new chunk for this long is given up. Time in which this node or the source
-/// waits for its budget does not count.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a transfer waits for disk space that is being reclaimed. After that, the leader retries it.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A source that refuses connections for this long is gone, not restarting: another one takes over.
 const AWAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pauses between attempts to get one chunk.
@@ -73,6 +84,7 @@ struct Copier {
     moves: Budget,
     /// For replicas that vote and fell behind.
     voters: Budget,
+    claims: DiskClaims,
     failures: LogOnce<NodeId>,
 }
 
@@ -80,13 +92,17 @@ struct Copier {
 #[derive(Clone, Debug)]
 struct Budget {
     slots: Slots,
+    memory: ChunkMemory,
     throttle: Arc<Throttle>,
+    /// Each kind has its own probes, because a paused move would keep a shared one from voters.
+    stalled: StalledSources,
 }
 
 impl Budget {
-    fn new(limits: watch::Receiver<CopyLimits>) -> Self {
+    fn new(limits: watch::Receiver<CopyLimits>, core: &CoreHandle) -> Self {
         let throttle = Arc::new(Throttle::new(Direction::In, limits.clone()));
-        Self { slots: Slots::new(limits), throttle }
+        let memory = ChunkMemory::share_of(core.memory());
+        Self { slots: Slots::new(limits), memory, throttle, stalled: StalledSources::default() }
     }
 }
 
@@ -96,9 +112,22 @@ struct Copy {
     group: GroupId,
     source: NodeId,
     id: SnapshotId,
+    generation: Generation,
+    /// How many chunks there are, at most.
+    chunks: u32,
     /// Bytes of a chunk, on average.
     chunk_bytes: u64,
-    throttle: Arc<Throttle>,
+    budget: Budget,
+    /// Whether it is the one transfer that tries a stalled source again.
+    is_probe: bool,
+}
+
+/// What the next round of a transfer expects.
+#[derive(Clone, Copy, Debug)]
+struct Forecast {
+    chunk_bytes: usize,
+    /// The round requests a single chunk: the size of chunks is unknown, or the source is busy.
+    is_uncertain: bool,
 }
 
 /// Why an attempt was given up.
@@ -106,7 +135,7 @@ struct Copy {
 enum CopyError {
     #[error("the snapshot is no longer available on the source node")]
     Gone,
-    #[error("no chunk received for {} s; last attempt: {last}", PROGRESS_TIMEOUT.as_secs())]
+    #[error("no chunk received for {} s; last attempt: {last}", CHUNK_TIMEOUT.as_secs())]
     Stalled { last: String },
     #[error("the source node is down")]
     SourceDown,
@@ -156,8 +185,13 @@ fn is_out_of_space(error: &InstallError) -> bool {
 impl SnapshotReceiver {
     /// A receiver without copies. It must be made within a tokio runtime, on which copies run.
     pub fn new(parts: ReceiverParts, limits: watch::Receiver<CopyLimits>) -> Self {
-        let (moves, voters) = (Budget::new(limits), Budget::new(of_voters()));
-        let copier = Copier { parts, moves, voters, failures: LogOnce::default() };
+        let copier = Copier {
+            moves: Budget::new(limits, &parts.core),
+            voters: Budget::new(of_voters(), &parts.core),
+            claims: DiskClaims::new(parts.database.clone(), Arc::clone(&parts.disk)),
+            failures: LogOnce::default(),
+            parts,
+        };
         Self { copier, runtime: Handle::current(), running: HashMap::new() }
     }
 
@@ -174,7 +208,7 @@ impl SnapshotReceiver {
         let copier = self.copier.clone();
         let task = self.runtime.spawn(async move {
             let source = manifest.source;
-            let taken = copier.take(group, manifest, generation).await;
+            let taken = Box::pin(copier.take(group, manifest, generation)).await;
             copier.tell(group, source, taken.as_ref().err());
             let outcome = taken.map_err(CopyError::into_failure);
             let event = Event::SnapshotReceived { group, generation, outcome };
@@ -228,7 +262,7 @@ impl Copier {
         let partition: PartitionId = group.partition().ok_or(CopyError::NotAPartition)?;
         let restores = self.parts.views.restores(self.parts.node, group);
         let budget = if restores { &self.voters } else { &self.moves };
-        let _slot = budget.slots.take().await;
+        let (_slot, probe) = budget.stalled.admit(manifest.source, &budget.slots).await;
         let _running = Running::new();
         let bytes = manifest.bytes;
         let full_chunk = self.parts.database.settings().snapshot_chunk_bytes as u64;
@@ -236,38 +270,112 @@ impl Copier {
             true => (u32::MAX, full_chunk.min(bytes / WINDOW as u64)),
             false => (manifest.chunks, bytes.div_ceil(u64::from(manifest.chunks.max(1)))),
         };
-        let throttle = Arc::clone(&budget.throttle);
-        let copy = Copy { group, source: manifest.source, id: manifest.id, chunk_bytes, throttle };
-        let (database, disk) = (self.parts.database.clone(), Arc::clone(&self.parts.disk));
-        let begin = move || {
-            // Before anything is written.
-            refuse_full_disk(&disk, 0)?;
-            let installer = SnapshotInstaller::begin(&database, manifest, partition, generation)?;
-            refuse_full_disk(&disk, bytes.saturating_sub(installer.bytes()))?;
-            Ok::<_, CopyError>(installer)
+        let copy = Copy {
+            group,
+            source: manifest.source,
+            id: manifest.id,
+            generation,
+            chunks,
+            chunk_bytes,
+            budget: budget.clone(),
+            is_probe: probe.is_some(),
         };
+        // Before anything is written.
+        let mut claim = self.wait_for_space(self.claims.claim(), bytes.min(full_chunk)).await?;
+        let database = self.parts.database.clone();
+        let begin = move || SnapshotInstaller::begin(&database, manifest, partition, generation);
         let mut installer = self.parts.threads.run(begin).await??;
         let first = installer.resume_point();
         let (partition, from) = (group.label(), self.parts.peers.name_of(copy.source));
         tracing::debug!(%partition, %from, bytes, first, "copying");
-        self.tell_taken(&copy, generation, &installer);
-        let mut fetched = futures_util::stream::iter(first..chunks)
-            .map(|number| self.fetch(&copy, number))
-            .buffered(WINDOW);
-        while !installer.is_complete()
-            && let Some(chunk) = fetched.next().await
-        {
-            let (number, chunk) = (installer.resume_point(), chunk?);
-            let received = chunk.len() as u64;
-            installer = self.add(&copy, installer, number, chunk).await?;
-            self.tell_taken(&copy, generation, &installer);
-            self.parts.core.pacer().pace_transfer(received).await;
+        self.tell_taken(&copy, &installer);
+        let mut forecast =
+            Forecast { chunk_bytes: chunk_bytes as usize, is_uncertain: bytes > full_chunk };
+        while !installer.is_complete() && installer.resume_point() < chunks {
+            let next = installer.resume_point();
+            if next > 0 {
+                let left = disk_bytes_left(bytes, installer.bytes(), installer.bytes_on_disk());
+                claim = self.wait_for_space(claim, left).await?;
+            }
+            installer = Box::pin(self.round(&copy, installer, &mut forecast)).await?;
+            if installer.resume_point() == next {
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
         }
-        drop(fetched);
+        drop(claim);
         let bytes = installer.bytes();
         self.parts.threads.run(move || installer.finish()).await??;
         tracing::debug!(%partition, %from, bytes, "copied");
         Ok(())
+    }
+
+    /// Changes a transfer's claim on the disk, and waits for that as long as space is coming back.
+    async fn wait_for_space(&self, mut claim: Claim, bytes: u64) -> Result<Claim, CopyError> {
+        let deadline = Instant::now() + SPACE_TIMEOUT;
+        loop {
+            let may_wait = Instant::now() < deadline;
+            let resize = move || {
+                let fit = claim.resize(bytes, may_wait);
+                (claim, fit)
+            };
+            let fit;
+            (claim, fit) = self.parts.threads.run(resize).await?;
+            match fit.map_err(CopyError::DiskUnknown)? {
+                Fit::Now => return Ok(claim),
+                Fit::Later => tokio::time::sleep(RETRY_PAUSE).await,
+                Fit::No => return Err(CopyError::DiskFull),
+            }
+        }
+    }
+
+    /// Reserves memory, and installs chunks until [`ROUND`] has passed, a chunk outgrows the forecast, or the source is
+    /// busy.
+    async fn round(
+        &self,
+        copy: &Copy,
+        mut installer: SnapshotInstaller,
+        forecast: &mut Forecast,
+    ) -> Result<SnapshotInstaller, CopyError> {
+        let Budget { memory, stalled, .. } = &copy.budget;
+        let expected = forecast.chunk_bytes.clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
+        let window = (memory.limit() / expected).clamp(1, WINDOW);
+        let is_probing = copy.is_probe && stalled.contains(copy.source);
+        let mut reserved = match is_probing {
+            // Transfers from other sources must not wait for this one.
+            true => memory.charge(expected),
+            false => memory.reserve(window * expected).await,
+        };
+        if !is_probing && stalled.contains(copy.source) {
+            let last = "another transfer from this node timed out".to_owned();
+            return Err(CopyError::Stalled { last });
+        }
+        let first = installer.resume_point();
+        let end = if is_probing || forecast.is_uncertain { first + 1 } else { copy.chunks };
+        let (until, mut next, mut largest) = (Instant::now() + ROUND, first, 0_usize);
+        let mut fetches = FuturesOrdered::new();
+        forecast.is_uncertain = false;
+        while !installer.is_complete() {
+            let may_continue = next == first || (Instant::now() < until && largest <= 2 * expected);
+            while may_continue && next < end && fetches.len() < window {
+                fetches.push_back(self.fetch(copy, next));
+                next += 1;
+            }
+            let Some(fetched) = fetches.next().await else { break };
+            let Some(chunk) = fetched? else {
+                forecast.is_uncertain = true;
+                break;
+            };
+            let (number, received) = (installer.resume_point(), chunk.len());
+            largest = largest.max(received);
+            reserved.cover(received);
+            installer = self.add(copy, installer, number, chunk).await?;
+            self.tell_taken(copy, &installer);
+            self.parts.core.pacer().pace_transfer(received as u64).await;
+        }
+        if largest > 0 {
+            forecast.chunk_bytes = largest.max(expected / 2);
+        }
+        Ok(installer)
     }
 
     /// Tells of a copy that failed, once for all that fail alike.
@@ -285,8 +393,8 @@ impl Copier {
         }
     }
 
-    fn tell_taken(&self, copy: &Copy, generation: Generation, installer: &SnapshotInstaller) {
-        let bytes = installer.bytes();
+    fn tell_taken(&self, copy: &Copy, installer: &SnapshotInstaller) {
+        let (generation, bytes) = (copy.generation, installer.bytes());
         self.parts.core.hint(Event::SnapshotTaken { group: copy.group, generation, bytes });
     }
 
@@ -306,7 +414,7 @@ impl Copier {
                 .parts
                 .threads
                 .run(move || {
-                    let added = refuse_full_disk(&disk, 0).and_then(|()| {
+                    let added = refuse_full_disk(&disk).and_then(|()| {
                         installer.add_chunk(number, &chunk).map_err(CopyError::from)
                     });
                     (installer, added)
@@ -322,23 +430,30 @@ impl Copier {
                     tracing::warn!(%partition, %from, chunk = number, "corrupt chunk: {source}");
                     counter!("ringkv_copy_damaged_chunks_total").increment(1);
                     attempts += 1;
-                    chunk = self.fetch(copy, number).await?;
+                    chunk = loop {
+                        match self.fetch(copy, number).await? {
+                            Some(chunk) => break chunk,
+                            None => tokio::time::sleep(RETRY_PAUSE).await,
+                        }
+                    };
                 }
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Gets one chunk, over as many connections as it takes.
-    async fn fetch(&self, copy: &Copy, number: u32) -> Result<Bytes, CopyError> {
-        let Copy { group, source, id, chunk_bytes, ref throttle } = *copy;
+    /// Gets one chunk, over as many connections as it takes. Returns `None` if the source has no budget for it now.
+    async fn fetch(&self, copy: &Copy, number: u32) -> Result<Option<Bytes>, CopyError> {
+        let Copy { group, source, id, chunk_bytes, .. } = *copy;
+        let Budget { throttle, stalled, .. } = &copy.budget;
         let mut silent = Duration::ZERO;
         let mut away = Duration::ZERO;
         loop {
             throttle.acquire(chunk_bytes).await;
             let request = PeerRequest::SnapshotChunk { group, id, number };
             let asked = Instant::now();
-            let call = self.parts.peers.call_in_bulk(source, request, asked + CHUNK_TIMEOUT);
+            let call =
+                self.parts.peers.call_in_bulk(source, request, asked + (CHUNK_TIMEOUT - silent));
             let is_down =
                 |view: &View| view.node(source).is_none_or(|it| it.health == Health::Down);
             let answer = tokio::select! {
@@ -352,16 +467,15 @@ impl Copier {
                     throttle.charge(received.saturating_sub(chunk_bytes));
                     throttle.refund(chunk_bytes.saturating_sub(received));
                     counter!("ringkv_snapshot_received_bytes_total").increment(received);
-                    return Ok(bytes);
+                    stalled.remove(source);
+                    return Ok(Some(bytes));
                 }
                 Ok(PeerAnswer::Refused(PeerRefusal::NoSnapshot)) => return Err(CopyError::Gone),
-                Ok(PeerAnswer::Refused(refusal)) => {
-                    if refusal == PeerRefusal::CopyBudget {
-                        // It lives, and will serve.
-                        silent = Duration::ZERO;
-                    }
-                    refusal.to_string()
+                Ok(PeerAnswer::Refused(PeerRefusal::CopyBudget)) => {
+                    throttle.refund(chunk_bytes);
+                    return Ok(None);
                 }
+                Ok(PeerAnswer::Refused(refusal)) => refusal.to_string(),
                 Ok(_) => "the response belongs to another request".to_owned(),
                 Err(error) => error.to_string(),
             };
@@ -372,16 +486,17 @@ impl Copier {
             if away >= AWAY_TIMEOUT {
                 return Err(CopyError::SourceDown);
             }
-            if silent >= PROGRESS_TIMEOUT {
+            if silent >= CHUNK_TIMEOUT {
+                stalled.insert(source);
                 return Err(CopyError::Stalled { last });
             }
         }
     }
 }
 
-/// Refuses if the disk guard says that there is no room, now or after so many bytes more.
-fn refuse_full_disk(disk: &DiskGuard, bytes: u64) -> Result<(), CopyError> {
-    match disk.has_room_for(bytes).map_err(CopyError::DiskUnknown)? {
+/// Fails if the disk has reached its reserve.
+fn refuse_full_disk(disk: &DiskGuard) -> Result<(), CopyError> {
+    match disk.has_room_for(0).map_err(CopyError::DiskUnknown)? {
         true => Ok(()),
         false => Err(CopyError::DiskFull),
     }

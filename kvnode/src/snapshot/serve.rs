@@ -1,7 +1,7 @@
 //! Serves chunks of this node's snapshots to other nodes.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -12,9 +12,10 @@ use metrics::{counter, gauge};
 use placement::NodeId;
 use storage::chain;
 use storage::snapshot::{ChunkError, Snapshots};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 use super::limits::of_voters;
+use super::memory::ChunkMemory;
 use super::throttle::{Direction, Throttle};
 use crate::core_handle::CoreHandle;
 use crate::rpc::messages::{PeerAnswer, PeerRefusal};
@@ -22,8 +23,10 @@ use crate::runtime::threads::Threads;
 use crate::transport::Answerer;
 use crate::view::ViewHandle;
 
-/// Chunks that are read and wait to be sent at a time, for all takers: the memory of serving.
+/// Chunks that are read at a time, for all receivers, if the memory allows.
 const SERVED_MAX: usize = 4;
+/// The size of a chunk without a large value.
+const USUAL_CHUNK_BYTES: usize = 1 << 20;
 /// A taker that asked for nothing for this long does not count among the copies at a time, unless
 /// it has taken the last chunk and does not count from then on.
 const TAKER_IDLE_MAX: Duration = Duration::from_secs(5);
@@ -68,7 +71,9 @@ pub(crate) struct SnapshotSource {
     moves: Budget,
     /// For replicas that vote and fell behind.
     voters: Budget,
-    reads: Arc<Semaphore>,
+    memory: ChunkMemory,
+    /// The size of the largest recent chunk. A chunk's size is known only once it has been read.
+    chunk_bytes: Arc<AtomicUsize>,
     fault: ChunkFault,
 }
 
@@ -90,13 +95,14 @@ impl SnapshotSource {
         fault: ChunkFault,
     ) -> Self {
         Self {
+            memory: ChunkMemory::share_of(core.memory()),
+            chunk_bytes: Arc::default(),
             snapshots,
             core,
             threads,
             views,
             moves: Budget::new(limits),
             voters: Budget::new(of_voters()),
-            reads: Arc::new(Semaphore::new(SERVED_MAX)),
             fault,
         }
     }
@@ -118,9 +124,10 @@ impl SnapshotSource {
         let room = async {
             // In this order: who waits for its budget must not keep others from reading.
             budget.throttle.acquire(0).await;
-            self.reads.acquire().await.expect("the semaphore is never closed")
+            let least = USUAL_CHUNK_BYTES.max(self.memory.limit() / SERVED_MAX);
+            self.memory.reserve(least.max(self.chunk_bytes.load(Ordering::Relaxed))).await
         };
-        let Ok(_read) = tokio::time::timeout(BUDGET_PATIENCE, room).await else {
+        let Ok(mut reserved) = tokio::time::timeout(BUDGET_PATIENCE, room).await else {
             answerer.refuse(PeerRefusal::CopyBudget);
             return;
         };
@@ -132,12 +139,15 @@ impl SnapshotSource {
         }
         match read {
             Ok(Ok(chunk)) => {
+                reserved.cover(chunk.bytes.len());
+                let recent = self.chunk_bytes.load(Ordering::Relaxed) / 8 * 7;
+                self.chunk_bytes.store(recent.max(chunk.bytes.len()), Ordering::Relaxed);
                 let sent = chunk.bytes.len() as u64;
                 budget.throttle.charge(sent);
                 counter!("ringkv_snapshot_sent_bytes_total").increment(sent);
                 answerer.answer(PeerAnswer::Chunk(self.fault.apply(chunk.bytes)));
                 self.core.hint(Event::SnapshotProgress { group, to });
-                // The permit is still held, so the next read waits.
+                // The memory is still reserved, so the next read waits.
                 self.core.pacer().pace_transfer(sent).await;
             }
             Ok(Err(error @ (ChunkError::NoSnapshot(_) | ChunkError::NoChunk { .. }))) => {

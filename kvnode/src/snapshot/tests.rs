@@ -1,13 +1,20 @@
-//! Tests of transfer rates in simulated time, and of budgets that change while transfers wait.
+//! Tests of transfer rates in simulated time, and of the budgets that transfers share.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use kvcore::cluster::CopyLimits;
+use placement::NodeId;
+use storage::{Database, DiskGuard, StorageSettings};
 use tokio::sync::watch;
 
+use super::disk::{DiskClaims, Fit, disk_bytes_left};
 use super::limits::Slots;
+use super::memory::ChunkMemory;
+use super::stalled::StalledSources;
 use super::throttle::{Bucket, Direction, Throttle, Verdict};
+use crate::runtime::memory::{Memory, Purpose};
 
 const CHUNK: u64 = 1 << 20;
 const STEP: Duration = Duration::from_millis(1);
@@ -130,4 +137,56 @@ async fn as_many_copies_run_at_a_time_as_the_limits_say_now() {
     assert!(!fourth.is_finished());
     drop(third);
     drop(fourth.await.unwrap());
+}
+
+#[tokio::test]
+async fn chunks_take_turns_in_their_share_of_the_memory_and_the_largest_one_fits() {
+    let memory = Memory::new(128 << 20);
+    let (receiving, serving) = (ChunkMemory::share_of(&memory), ChunkMemory::share_of(&memory));
+    let first = receiving.reserve(1 << 20).await;
+    let mut large = Box::pin(receiving.reserve(17 << 20));
+    assert!((&mut large).now_or_never().is_none());
+    assert!(receiving.reserve(1).now_or_never().is_none(), "it must not overtake");
+    assert!(serving.reserve(1 << 20).now_or_never().is_some());
+    drop(first);
+    let large = large.await;
+    assert_eq!(memory.pool(Purpose::Transfers).used(), 17 << 20);
+    drop(large);
+    assert_eq!(memory.pool(Purpose::Transfers).used(), 0);
+}
+
+#[tokio::test]
+async fn a_stalled_source_holds_one_slot_until_it_recovers() {
+    let (_sender, receiver) = watch::channel(limits(1, 2));
+    let (slots, sources) = (Slots::new(receiver), StalledSources::default());
+    let (stalled, healthy) = (NodeId::from_u128(1), NodeId::from_u128(2));
+    sources.insert(stalled);
+    let (_slot, probe) = sources.admit(stalled, &slots).await;
+    assert!(probe.is_some());
+    let mut second = Box::pin(sources.admit(stalled, &slots));
+    assert!((&mut second).now_or_never().is_none());
+    assert!(sources.admit(healthy, &slots).now_or_never().is_some());
+    sources.remove(stalled);
+    assert!(second.await.1.is_none());
+}
+
+#[test]
+fn transfers_that_do_not_fit_together_run_one_after_the_other() {
+    let directory = tempfile::tempdir().unwrap();
+    let (database, ..) = Database::open(directory.path(), StorageSettings::default()).unwrap();
+    let disk = Arc::new(DiskGuard::new(directory.path(), 0));
+    let most = disk.space().unwrap().available / 3 * 2;
+    let claims = DiskClaims::new(database, disk);
+    let (mut first, mut second) = (claims.claim(), claims.claim());
+    assert_eq!(first.resize(3 * most, true).unwrap(), Fit::No);
+    assert_eq!(first.resize(most, true).unwrap(), Fit::Now);
+    assert_eq!(second.resize(most, true).unwrap(), Fit::Later);
+    assert_eq!(second.resize(most, false).unwrap(), Fit::No);
+    drop(first);
+    assert_eq!(second.resize(most, true).unwrap(), Fit::Now);
+}
+
+#[test]
+fn a_snapshot_that_compresses_well_claims_little_disk_space() {
+    assert_eq!(disk_bytes_left(401 * CHUNK, CHUNK, CHUNK / 16), 25 * CHUNK);
 }

@@ -10,8 +10,9 @@ use migration::{Move, Obstacle, Phase, Plan, PlanKind, Stage};
 use placement::{Change, NodeId, NodeState, Redundancy};
 
 use super::in_maintenance;
-use super::plans::{grace_ends_at, name_of, unfinished};
+use super::plans::{grace_ends_at, name_of, unfinished, with_names};
 use super::possible::{can_cancel, can_remove, can_roll_back, must_join_again};
+use super::sizes::Shortage;
 use super::verdict::{has_full_disk, is_displaced, is_down};
 use super::words::{all_of, sorted};
 use crate::observability::alarms::{Notice, Standing};
@@ -19,6 +20,16 @@ use crate::view::View;
 
 /// The next step where changes are staged and nothing is known against them.
 pub const APPLY_STAGED: &str = "changes are staged: `kvctl plan show`, then `kvctl plan apply`";
+
+/// The flag that overrides the rule `disk-space`.
+pub const IGNORE_DISK_SPACE: &str = "--ignore-disk-space";
+
+/// What to do about a disk that is too small, up to the command that overrides the rule.
+#[must_use]
+pub fn lacks_space(view: &View, shortage: Shortage) -> String {
+    let shortage = with_names(&shortage, view);
+    format!("{shortage}: give it more disk space, or override this estimate with")
+}
 
 /// What an operator would do next; none if there is nothing to do.
 pub fn next_step(
@@ -63,7 +74,7 @@ pub fn next_step(
         .or_else(|| staged(view))
         .or_else(|| correct(nodes, Standing::RegistrationRefused.code()))
         .or_else(|| end_maintenance(view))
-        .or_else(|| grow(nodes, &view.ring.redundancy()))
+        .or_else(|| grow(view, nodes, &view.ring.redundancy(), reports))
         .or_else(|| has_evicted_owners.then(refill))
         .or_else(|| plan.and_then(|plan| grace(view, plan)))
 }
@@ -121,7 +132,14 @@ fn restart(
     let replace = |name| format!("{clear}`kvctl replace {name} --now`");
     // Spares hold nothing, and can wait.
     let can_wait = down.iter().all(|node| node.state == NodeState::Spare);
-    if let Some(NodeStatus { name, .. }) = succeeded.first().filter(|_| can_wait) {
+    if let Some(NodeStatus { id, name, .. }) = succeeded.first().filter(|_| can_wait) {
+        let mut shortages = Shortage::of_replacing(view, reports, *id).into_iter();
+        if let Some(shortage) = shortages.find(|it| Some(it.node) == view.state.successor(*id)) {
+            let advice = lacks_space(view, shortage);
+            return Some(format!(
+                "{advice} {clear}`kvctl replace {name} --now {IGNORE_DISK_SPACE}`"
+            ));
+        }
         return Some(format!("a new {name} is ready to replace the dead one: {}", replace(name)));
     }
     let first = down.first()?;
@@ -283,10 +301,20 @@ fn end_maintenance(view: &View) -> Option<String> {
 }
 
 /// Spares to use, and nodes that are missing.
-fn grow(nodes: &[NodeStatus], redundancy: &Redundancy) -> Option<String> {
+fn grow(
+    view: &View,
+    nodes: &[NodeStatus],
+    redundancy: &Redundancy,
+    reports: &Reports,
+) -> Option<String> {
     let is_spare =
         |node: &&NodeStatus| node.stage == NodeStage::Spare && node.state == NodeState::Spare;
     let spares: Vec<_> = nodes.iter().filter(is_spare).collect();
+    let ids: Vec<NodeId> = spares.iter().map(|node| node.id).collect();
+    if let Some(shortage) = Shortage::of_joining(view, reports, &ids) {
+        let advice = lacks_space(view, shortage);
+        return Some(format!("{advice} `kvctl join --all-spares --now {IGNORE_DISK_SPACE}`"));
+    }
     match spares.as_slice() {
         [] if redundancy.under_replicated => Some(format!(
             "start more nodes, then `kvctl join`: the replication factor is {}",

@@ -1,17 +1,27 @@
 //! Computes the plan for staged changes, and rejects a plan that does not fit on the disks.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use kvapi::plans::DiskRoom;
 use kvcore::decisions::links;
 use kvcore::report::Reports;
-use migration::readable_bytes;
-use placement::{Change, NodeId, PartitionId, PlanRefusal, RingPlan};
+use placement::{Change, NodeId, PlanRefusal, RingPlan};
 use thiserror::Error;
 
+use super::sizes::{Shortage, Sizes};
 use super::verdict::is_displaced;
 use crate::view::View;
+
+/// The name of the rule that a plan must fit on the disks.
+pub const DISK_SPACE: &str = "disk-space";
+
+/// Whether a plan that does not fit on a disk is rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskRule {
+    /// The plan is rejected.
+    Enforce,
+    /// An operator has overridden the rule. Transfers still stop at a node's reserve.
+    Ignore,
+}
 
 /// What is staged, as a plan: none if nothing is.
 pub struct Draft {
@@ -29,18 +39,10 @@ pub enum DraftRefusal {
     Rule(#[from] PlanRefusal),
     /// What a node would receive does not fit on its disk.
     #[error(
-        "node {node} would receive {} but has only {} available",
-        readable_bytes(*needed),
-        readable_bytes(*room)
+        "{0}. Free disk space, or override this rule with --ignore-disk-space (HTTP: \
+         ?ignore_disk_space=true)"
     )]
-    DiskSpace {
-        /// The node.
-        node: NodeId,
-        /// Bytes that it would receive.
-        needed: u64,
-        /// Bytes that are free, without those that the node keeps free.
-        room: u64,
-    },
+    DiskSpace(Shortage),
     /// A node that is to be evicted lives.
     #[error("node {node} is up: {witness} still receives its heartbeats. Fix the network")]
     StillHeard {
@@ -62,7 +64,7 @@ impl DraftRefusal {
     pub fn rule(&self) -> &'static str {
         match self {
             Self::Rule(refusal) => refusal.rule(),
-            Self::DiskSpace { .. } => "disk-space",
+            Self::DiskSpace(_) => DISK_SPACE,
             Self::StillHeard { .. } => "live-node",
             Self::Displaced { .. } => "lost-node",
         }
@@ -80,6 +82,16 @@ pub struct Prepared {
 
 /// Makes the plan for some changes. It takes time on a large ring, so it is nothing for an async thread.
 pub fn prepare(view: &View, draft: &[Change], reports: Reports) -> Result<Prepared, DraftRefusal> {
+    prepare_with(view, draft, reports, DiskRule::Enforce)
+}
+
+/// As [`prepare`], for a command that may override the rule `disk-space`.
+pub fn prepare_with(
+    view: &View,
+    draft: &[Change],
+    reports: Reports,
+    disk_rule: DiskRule,
+) -> Result<Prepared, DraftRefusal> {
     for node in draft.iter().filter_map(Change::lost) {
         if let Some(witness) = links::witness(&reports, node) {
             return Err(DraftRefusal::StillHeard { node, witness });
@@ -93,98 +105,9 @@ pub fn prepare(view: &View, draft: &[Change], reports: Reports) -> Result<Prepar
             return Err(DraftRefusal::Displaced { node });
         }
     }
-    let sizes = Sizes::new(view, &plan, reports);
-    for movement in &plan.nodes {
-        let needed = sizes.gained(movement.node);
-        if let Some(report) = sizes.reports.get(&movement.node) {
-            let room = report.disk_available.saturating_sub(report.disk_reserve);
-            if needed > room && report.disk_total > 0 {
-                return Err(DraftRefusal::DiskSpace { node: movement.node, needed, room });
-            }
-        }
-    }
-    Ok(Prepared { plan, sizes })
-}
-
-/// The sizes are those that nodes tell.
-fn add(sizes: &mut BTreeMap<NodeId, u64>, node: NodeId, bytes: u64) {
-    let size = sizes.entry(node).or_default();
-    *size = size.saturating_add(bytes);
-}
-
-/// How many bytes nodes hold, receive and give up.
-#[derive(Debug)]
-pub struct Sizes {
-    reports: Reports,
-    held: BTreeMap<NodeId, u64>,
-    gained: BTreeMap<NodeId, u64>,
-    lost: BTreeMap<NodeId, u64>,
-    /// Nodes that did not tell, so that the bytes are too few.
-    pub silent: Vec<NodeId>,
-}
-
-impl Sizes {
-    fn new(view: &View, plan: &RingPlan, reports: Reports) -> Self {
-        let mut of_partition: BTreeMap<PartitionId, u64> = BTreeMap::new();
-        for replica in reports.values().flat_map(|report| &report.replicas) {
-            let bytes = of_partition.entry(replica.partition).or_default();
-            *bytes = replica.bytes.max(*bytes);
-        }
-        let size = |partition| of_partition.get(&partition).copied().unwrap_or(0);
-        let mut held: BTreeMap<NodeId, u64> = BTreeMap::new();
-        for partition in view.ring.partition_bits().partitions() {
-            for node in view.owners(partition) {
-                add(&mut held, node, size(partition));
-            }
-        }
-        let (mut gained, mut lost): (BTreeMap<NodeId, u64>, BTreeMap<NodeId, u64>) =
-            Default::default();
-        for difference in &plan.diff.partitions {
-            let bytes = size(difference.partition);
-            difference.gained.iter().for_each(|node| add(&mut gained, *node, bytes));
-            difference.lost.iter().for_each(|node| add(&mut lost, *node, bytes));
-        }
-        let is_lost = |node: NodeId| plan.changes.iter().any(|it| it.lost() == Some(node));
-        let counts = |node: &NodeId| {
-            view.state.nodes.contains_key(node) && !reports.contains_key(node) && !is_lost(*node)
-        };
-        let touched = plan.nodes.iter().map(|movement| movement.node);
-        let owners = view.ring.nodes().iter().map(|node| node.id);
-        let mut silent: Vec<NodeId> = touched.chain(owners).filter(counts).collect();
-        silent.sort_unstable();
-        silent.dedup();
-        Self { reports, held, gained, lost, silent }
-    }
-
-    /// Bytes that a node receives.
-    pub fn gained(&self, node: NodeId) -> u64 {
-        self.gained.get(&node).copied().unwrap_or(0)
-    }
-
-    /// Bytes that all nodes receive together.
-    pub fn gained_by_all(&self) -> u64 {
-        self.gained.values().fold(0, |sum, bytes| sum.saturating_add(*bytes))
-    }
-
-    /// Bytes that a node holds now.
-    pub fn before(&self, node: NodeId) -> u64 {
-        self.held.get(&node).copied().unwrap_or(0)
-    }
-
-    /// Bytes that a node will hold.
-    pub fn after(&self, node: NodeId) -> u64 {
-        let lost = self.lost.get(&node).copied().unwrap_or(0);
-        self.before(node).saturating_add(self.gained(node)).saturating_sub(lost)
-    }
-
-    /// The room on a node's disk, if it told.
-    pub fn disk(&self, node: NodeId) -> Option<DiskRoom> {
-        let report = self.reports.get(&node).filter(|report| report.disk_total > 0)?;
-        Some(DiskRoom {
-            available: report.disk_available,
-            available_after: report.disk_available.saturating_sub(self.gained(node)),
-            reserve: report.disk_reserve,
-            total: report.disk_total,
-        })
+    let sizes = Sizes::new(view, &plan, &reports);
+    match (sizes.shortage, disk_rule) {
+        (Some(shortage), DiskRule::Enforce) => Err(DraftRefusal::DiskSpace(shortage)),
+        (None, _) | (_, DiskRule::Ignore) => Ok(Prepared { plan, sizes }),
     }
 }

@@ -13,6 +13,7 @@ pub mod partitions;
 pub mod plans;
 pub(crate) mod possible;
 pub mod preview;
+pub mod sizes;
 mod timing;
 mod verdict;
 pub mod words;

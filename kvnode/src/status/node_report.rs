@@ -12,7 +12,7 @@ use kvcore::message::DiskRoom;
 use kvcore::report::{AlarmReport, NodeReport, RaftReport, ReplicaReport, Vitals};
 use kvcore::{GroupId, Level};
 use placement::{NodeId, PartitionId};
-use storage::{CountedReplica, Database, DiskGuard};
+use storage::{CountedReplica, Database, DiskGuard, ReplicaSize};
 
 use crate::core_handle::CoreHandle;
 use crate::core_handle::groups::GroupTable;
@@ -127,7 +127,11 @@ impl Reporter {
         let cluster_group = summaries.iter().find(|it| it.group == GroupId::CLUSTER);
         let view = node.view();
         let level = view.with(|view| view.map_or(Level::FIRST, |view| view.state.level));
-        let (replicas, data_bytes) = self.replicas(summaries, level);
+        let (replicas, sizes) = self.replicas(summaries, level);
+        let data_bytes = sizes.iter().map(|size| size.bytes_on_disk).sum();
+        let live = replicas.iter().zip(&sizes).map(|(it, size)| (it.partition, size.live_bytes));
+        let live_bytes =
+            if level >= Level::FAILURE_ISOLATION { live.collect() } else { BTreeMap::new() };
         let view_age = view.age().unwrap_or_default();
         NodeReport {
             disk_available: space.map_or(0, |space| space.available),
@@ -152,6 +156,7 @@ impl Reporter {
             } else {
                 BTreeMap::new()
             },
+            live_bytes,
         }
     }
 
@@ -225,8 +230,12 @@ impl Reporter {
         alarms
     }
 
-    /// The replicas of partitions, and the bytes of all their records in files.
-    fn replicas(&self, summaries: &[GroupSummary], level: Level) -> (Vec<ReplicaReport>, u64) {
+    /// The replicas of partitions, and their sizes in the same order.
+    fn replicas(
+        &self,
+        summaries: &[GroupSummary],
+        level: Level,
+    ) -> (Vec<ReplicaReport>, Vec<ReplicaSize>) {
         let rates = self.rates();
         let mut local: Vec<_> = summaries
             .iter()
@@ -244,7 +253,8 @@ impl Reporter {
             let (raft, keys, bytes) = (RaftReport::of(summary, level), size.keys, size.bytes);
             ReplicaReport { partition, raft, keys, bytes, millireads, milliwrites }
         });
-        (replicas.collect(), sizes.iter().map(|size| size.bytes_on_disk).sum())
+        let replicas = replicas.collect();
+        (replicas, sizes)
     }
 
     /// Thousandths of reads and of writes per second, by partition.

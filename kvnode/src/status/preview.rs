@@ -10,9 +10,10 @@ use placement::{
     VoterState,
 };
 
-use super::draft::{Draft, Prepared, Sizes};
+use super::draft::{DISK_SPACE, Draft, Prepared};
 use super::plans::{change, name_of, with_names};
 use super::possible::can_roll_back;
+use super::sizes::{NodeSizes, Sizes};
 use super::words::{all_of, any_of, sorted};
 use crate::runtime::clock;
 use crate::view::View;
@@ -41,12 +42,16 @@ pub fn draft(draft: &Draft) -> DraftAnswer {
 
 fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
     let Prepared { plan, sizes } = prepared;
-    let flows = flows(view, prepared);
+    let transfers = flows(view, prepared, |it| it.transferred);
     let mut nodes: Vec<NodeChange> =
         plan.nodes.iter().map(|node| node_change(view, sizes, node)).collect();
     nodes.sort_by(|left, right| (&left.zone, &left.node).cmp(&(&right.zone, &right.node)));
     let warning =
         |it: &PlanWarning| Remark { code: it.code().to_owned(), detail: with_names(it, view) };
+    let shortage = sizes.shortage.map(|it| Remark {
+        code: DISK_SPACE.to_owned(),
+        detail: with_names(&format!("{it}: transfers stop at its disk reserve"), view),
+    });
     PlanPreview {
         base_epoch: plan.base_epoch,
         digest: plan.digest.to_string(),
@@ -56,15 +61,15 @@ fn preview(view: &View, prepared: &Prepared) -> PlanPreview {
         primaries_moved_min: plan.diff.primaries_moved_min,
         bytes_moved: sizes.gained_by_all(),
         silent: sorted(sizes.silent.iter().map(|node| name_of(view, *node))),
-        seconds_at_throttle: seconds(view, &plan.changes, &flows),
+        seconds_at_throttle: seconds(view, &plan.changes, &transfers),
         nodes,
         before: achieved(&plan.balance_before, &plan.redundancy_before),
         after: achieved(&plan.balance_after, &plan.redundancy_after),
-        warnings: plan.warnings.iter().map(warning).collect(),
+        warnings: plan.warnings.iter().map(warning).chain(shortage).collect(),
         risks: risks(view, plan),
         ends_rollback_of: rollback_candidate(view).map(PlanId::get),
         cancels: cancelled_by(view, plan).map(PlanId::get),
-        flows,
+        flows: flows(view, prepared, |it| it.gained),
     }
 }
 
@@ -108,7 +113,7 @@ fn seconds(view: &View, changes: &[Change], flows: &[Flow]) -> Option<u64> {
 }
 
 /// The copies by source and target. Their bytes are a target's, divided by the number of copies.
-fn flows(view: &View, prepared: &Prepared) -> Vec<Flow> {
+fn flows(view: &View, prepared: &Prepared, bytes: fn(NodeSizes) -> u64) -> Vec<Flow> {
     let Prepared { plan, sizes } = prepared;
     let mut copies: BTreeMap<NodeId, u32> = BTreeMap::new();
     for flow in &plan.flows {
@@ -118,7 +123,7 @@ fn flows(view: &View, prepared: &Prepared) -> Vec<Flow> {
         source: name_of(view, flow.source),
         target: name_of(view, flow.target),
         copies: flow.copies,
-        bytes: u64::from(flow.copies).saturating_mul(sizes.gained(flow.target))
+        bytes: u64::from(flow.copies).saturating_mul(bytes(sizes.of(flow.target)))
             / u64::from(copies.get(&flow.target).copied().unwrap_or(1).max(1)),
     };
     let mut flows: Vec<(String, Flow)> =
@@ -135,6 +140,7 @@ fn zone_of(plan: &RingPlan, node: NodeId) -> String {
 }
 
 fn node_change(view: &View, sizes: &Sizes, node: &NodeMovement) -> NodeChange {
+    let NodeSizes { before, gained, lost, disk, .. } = sizes.of(node.node);
     NodeChange {
         node: name_of(view, node.node),
         zone: node.zone.to_string(),
@@ -142,10 +148,10 @@ fn node_change(view: &View, sizes: &Sizes, node: &NodeMovement) -> NodeChange {
         copies_after: node.copies_after,
         primaries_before: node.primaries_before,
         primaries_after: node.primaries_after,
-        bytes_before: sizes.before(node.node),
-        bytes_after: sizes.after(node.node),
-        bytes_gained: sizes.gained(node.node),
-        disk: sizes.disk(node.node),
+        bytes_before: before,
+        bytes_after: before.saturating_add(gained).saturating_sub(lost),
+        bytes_gained: gained,
+        disk,
     }
 }
 

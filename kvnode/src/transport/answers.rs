@@ -10,38 +10,43 @@ use metrics::counter;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
 
+use super::backlog::{Backlog, Queued, release_buffer};
 use super::body::append_answer;
 use super::frame::{FrameError, FrameKind, Sender, append_frame};
-use super::outbox::{BUFFER_BYTES_KEPT, FRAME_BYTES_SOFT};
+use super::outbox::FRAME_BYTES_SOFT;
 use crate::identity::local::LocalNode;
 use crate::rpc::messages::{PeerAnswer, PeerRefusal};
+use crate::runtime::memory::Pool;
 
 /// Requests of one connection that may be under way.
 const UNDER_WAY_MAX: usize = 8192;
 /// Answers of one connection that may wait to be written before no more requests are read.
 const QUEUED_MAX: usize = 2 * UNDER_WAY_MAX;
-/// Bytes of answers of one connection that may wait before no more requests are read.
-const QUEUED_BYTES_MAX: usize = 64 << 20;
+/// A value of this size is not queued while the memory is exhausted.
+const LARGE_VALUE_BYTES: usize = 32 << 10;
 /// Answers taken from the queue at a time.
 const TAKEN_MAX: usize = 4096;
+
+/// A response that waits to be written: the request's ID, the response and its memory.
+pub(super) type QueuedAnswer = (u64, PeerAnswer, Queued);
 
 /// The answers of one connection.
 #[derive(Debug)]
 pub(super) struct AnswerQueue {
-    answers: mpsc::UnboundedSender<(u64, PeerAnswer)>,
+    answers: mpsc::UnboundedSender<QueuedAnswer>,
     under_way: AtomicUsize,
     queued: AtomicUsize,
-    queued_bytes: AtomicUsize,
+    backlog: Backlog,
     written: Notify,
 }
 
 impl AnswerQueue {
-    pub fn new(answers: mpsc::UnboundedSender<(u64, PeerAnswer)>) -> Self {
+    pub fn new(answers: mpsc::UnboundedSender<QueuedAnswer>, pool: Pool) -> Self {
         Self {
             answers,
             under_way: AtomicUsize::new(0),
             queued: AtomicUsize::new(0),
-            queued_bytes: AtomicUsize::new(0),
+            backlog: Backlog::new(pool),
             written: Notify::new(),
         }
     }
@@ -59,23 +64,24 @@ impl AnswerQueue {
 
     /// Waits until the peer has taken enough of its answers.
     pub async fn room(&self) {
-        loop {
-            let written = self.written.notified();
-            let full = self.queued.load(Ordering::Relaxed) >= QUEUED_MAX
-                || self.queued_bytes.load(Ordering::Relaxed) >= QUEUED_BYTES_MAX;
-            if !full {
-                return;
-            }
-            written.await;
+        // A notification that comes before the wait is kept for it.
+        while self.queued.load(Ordering::Relaxed) >= QUEUED_MAX || self.backlog.is_full() {
+            self.written.notified().await;
         }
     }
 
-    fn push(&self, id: u64, answer: PeerAnswer) {
+    fn push(&self, id: u64, mut answer: PeerAnswer) {
+        // Reads from disk complete after their requests were admitted. A read can be repeated.
+        let is_large_value =
+            matches!(answer, PeerAnswer::Value { .. }) && answer.size() >= LARGE_VALUE_BYTES;
+        if is_large_value && self.backlog.is_overdrawn() {
+            answer = PeerAnswer::Refused(PeerRefusal::Overloaded);
+        }
         self.under_way.fetch_sub(1, Ordering::Relaxed);
         self.queued.fetch_add(1, Ordering::Relaxed);
-        self.queued_bytes.fetch_add(answer.size(), Ordering::Relaxed);
+        let queued = self.backlog.add(answer.size());
         // A connection that is gone takes its answers with it.
-        let _ = self.answers.send((id, answer));
+        let _ = self.answers.send((id, answer, queued));
     }
 }
 
@@ -108,7 +114,7 @@ impl Drop for Answerer {
 pub(super) async fn write_answers(
     local: &LocalNode,
     writer: &mut (impl AsyncWrite + Unpin),
-    receiver: &mut mpsc::UnboundedReceiver<(u64, PeerAnswer)>,
+    receiver: &mut mpsc::UnboundedReceiver<QueuedAnswer>,
     queue: &AnswerQueue,
 ) -> Result<(), FrameError> {
     let frames = counter!("ringkv_peer_frames_sent_total", "kind" => "answers");
@@ -118,27 +124,26 @@ pub(super) async fn write_answers(
         let mut answers = taken.drain(..).peekable();
         while answers.peek().is_some() {
             let sender = Sender::of(local);
-            let (count, bytes) = append_frame(&mut buffer, FrameKind::Answers, &sender, |body| {
+            let count = append_frame(&mut buffer, FrameKind::Answers, &sender, |body| {
                 let start = body.len();
                 let mut count = 0;
-                let mut bytes = 0;
                 while body.len() - start < FRAME_BYTES_SOFT
-                    && let Some((id, answer)) = answers.next()
+                    && let Some((id, answer, _queued)) = answers.next()
                 {
                     count += 1;
-                    bytes += answer.size();
                     append_answer(body, id, &answer);
                 }
-                (count, bytes)
+                count
             })?;
             frames.increment(1);
             writer.write_all(&buffer).await?;
             writer.flush().await?;
             buffer.clear();
-            buffer.shrink_to(BUFFER_BYTES_KEPT);
             queue.queued.fetch_sub(count, Ordering::Relaxed);
-            queue.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             queue.written.notify_one();
+        }
+        if receiver.is_empty() {
+            release_buffer(&mut buffer);
         }
     }
     Ok(())

@@ -1,10 +1,10 @@
 //! Requests to one peer: many under way on one connection, each answered by its number.
 //!
-//! A request is in one of three phases. While it waits, whoever takes it away knows that no byte
+//! While a request waits, whoever takes it away knows that no byte
 //! of it left. Once the writer has taken it, it counts as sent, whatever becomes of the write.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -14,12 +14,13 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{mpsc, oneshot};
 
 use super::admission::Wire;
+use super::backlog::release_buffer;
 use super::body::{append_request, parse_answers};
 use super::frame::{FrameError, FrameKind, FrameReader, Sender, append_frame};
 use super::halves::ReadHalf;
 use super::hello::{Channel, Greeted};
 use super::link::Link;
-use super::outbox::{BUFFER_BYTES_KEPT, FRAME_BYTES_SOFT};
+use super::outbox::FRAME_BYTES_SOFT;
 use crate::rpc::messages::{PeerAnswer, PeerRequest};
 
 /// Requests that may wait for one connection.
@@ -67,36 +68,26 @@ pub enum NotSent {
 
 type Answered = Result<PeerAnswer, CallError>;
 
-/// Who may still decide that a request was not sent.
-#[derive(Debug, Default)]
-struct Phase(AtomicU8);
+/// A request until the writer or its caller takes it. So a queue that does not move holds no abandoned values.
+#[derive(Debug)]
+struct Unsent(Mutex<Option<PeerRequest>>);
 
-impl Phase {
-    const WAITING: u8 = 0;
-    const SENT: u8 = 1;
-    const ABANDONED: u8 = 2;
-
-    /// The writer takes the request; `false` if it was abandoned before.
-    fn send(&self) -> bool {
-        self.leave(Self::SENT)
+impl Unsent {
+    fn take(&self) -> Option<PeerRequest> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    /// The caller gives the request up; `false` if it was sent before.
+    /// Gives the request up; `false` if it was taken before.
     fn abandon(&self) -> bool {
-        self.leave(Self::ABANDONED)
-    }
-
-    fn leave(&self, to: u8) -> bool {
-        self.0.compare_exchange(Self::WAITING, to, Ordering::AcqRel, Ordering::Acquire).is_ok()
+        self.take().is_some()
     }
 }
 
 #[derive(Debug)]
 struct QueuedCall {
-    request: PeerRequest,
+    request: Arc<Unsent>,
     bytes: usize,
     deadline: Instant,
-    phase: Arc<Phase>,
     answer: oneshot::Sender<Answered>,
 }
 
@@ -137,7 +128,7 @@ pub(super) fn calls() -> (Calls, CallsTask) {
 }
 
 /// Takes the request back if its caller goes away before it was sent.
-struct AbandonOnDrop<'a>(&'a Phase);
+struct AbandonOnDrop<'a>(&'a Unsent);
 
 impl Drop for AbandonOnDrop<'_> {
     fn drop(&mut self) {
@@ -154,19 +145,19 @@ impl Calls {
         let bytes = request.size();
         let queued = self.shared.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
-        let phase = Arc::<Phase>::default();
-        let call = QueuedCall { request, bytes, deadline, phase: Arc::clone(&phase), answer };
+        let unsent = Arc::new(Unsent(Mutex::new(Some(request))));
+        let call = QueuedCall { request: Arc::clone(&unsent), bytes, deadline, answer };
         if queued.saturating_add(bytes) > QUEUE_BYTES_MAX || self.queue.try_send(call).is_err() {
             self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             return Err(CallError::NotSent(NotSent::Overloaded));
         }
-        let _abandon = AbandonOnDrop(&phase);
+        let _abandon = AbandonOnDrop(&unsent);
         match tokio::time::timeout_at(deadline.into(), answered).await {
             Ok(Ok(answered)) => answered,
             // The task is gone, with the node that it belongs to.
-            Ok(Err(_gone)) if phase.abandon() => Err(CallError::NotSent(NotSent::Unreachable)),
+            Ok(Err(_gone)) if unsent.abandon() => Err(CallError::NotSent(NotSent::Unreachable)),
             Ok(Err(_gone)) => Err(CallError::Lost),
-            Err(_elapsed) if phase.abandon() => Err(CallError::NotSent(NotSent::Expired)),
+            Err(_elapsed) if unsent.abandon() => Err(CallError::NotSent(NotSent::Expired)),
             Err(_elapsed) => Err(CallError::Deadline),
         }
     }
@@ -277,7 +268,9 @@ impl CallsTask {
                     writer.flush().await?;
                 }
                 buffer.clear();
-                buffer.shrink_to(BUFFER_BYTES_KEPT);
+            }
+            if self.queue.is_empty() {
+                release_buffer(&mut buffer);
             }
         }
     }
@@ -306,7 +299,7 @@ fn lose_all(pending: &Pending) {
 
 /// Says that a request was not sent, unless its caller has said so already.
 fn refuse(call: QueuedCall, why: NotSent) {
-    if call.phase.abandon() {
+    if call.request.abandon() {
         let _ = call.answer.send(Err(CallError::NotSent(why)));
     }
 }
@@ -331,10 +324,8 @@ fn take(call: QueuedCall, id: u64, now: Instant, body: &mut Vec<u8>, pending: &P
         refuse(call, NotSent::Overloaded);
         return false;
     }
-    if !call.phase.send() {
-        return false;
-    }
-    append_request(body, id, remaining.max(Duration::from_millis(1)), &call.request);
+    let Some(request) = call.request.take() else { return false };
+    append_request(body, id, remaining.max(Duration::from_millis(1)), &request);
     pending.insert(id, call.answer);
     true
 }

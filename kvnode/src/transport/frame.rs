@@ -22,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use super::backlog::BUFFER_BYTES_KEPT;
 use crate::identity::local::LocalNode;
 
 /// Bytes of a header.
@@ -245,12 +246,14 @@ impl Header {
 pub struct FrameReader<R> {
     source: R,
     buffer: BytesMut,
+    /// Whether the buffer has grown for a large frame.
+    has_grown: bool,
 }
 
 impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Reads frames from `source`.
     pub fn new(source: R) -> Self {
-        Self { source, buffer: BytesMut::new() }
+        Self { source, buffer: BytesMut::new(), has_grown: false }
     }
 
     /// The next frame; none when the connection ended between frames. Nothing is lost when the
@@ -272,6 +275,10 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
         self.buffer.advance(HEADER_BYTES);
         let body = self.buffer.split_to(header.length);
+        self.has_grown |= header.length > BUFFER_BYTES_KEPT;
+        if self.has_grown && self.buffer.is_empty() {
+            (self.buffer, self.has_grown) = (BytesMut::new(), false);
+        }
         Ok(Some(Frame { kind: header.kind, sender: header.sender, body }))
     }
 

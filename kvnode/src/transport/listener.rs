@@ -35,6 +35,7 @@ use super::socket;
 use crate::identity::local::LocalNode;
 use crate::observability::log_once::LogOnce;
 use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::runtime::memory::Purpose;
 
 /// A complaint about an address is told again when there was no reason for it for this long.
 const COMPLAINT_INTERVAL: Duration = Duration::from_secs(60);
@@ -357,7 +358,8 @@ impl Connection {
         remote: &Remote,
     ) -> Result<(), Closed> {
         let (sender, mut receiver) = mpsc::unbounded_channel();
-        let queue = Arc::new(AnswerQueue::new(sender));
+        let pool = self.local.memory().pool(Purpose::PeerOutput).clone();
+        let queue = Arc::new(AnswerQueue::new(sender, pool));
         tokio::select! {
             ended = self.read_requests(reader, &queue, remote) => ended,
             ended = write_answers(&self.local, writer, &mut receiver, &queue) => Ok(ended?),
@@ -378,6 +380,8 @@ impl Connection {
             frames.increment(1);
             let now = Instant::now();
             for parsed in parse_requests(&frame.body)? {
+                // One frame can ask for thousands of large values.
+                queue.room().await;
                 let admitted = queue.admit(parsed.id);
                 let request = match parsed.request {
                     Ok(request) => request,

@@ -6,12 +6,13 @@
 //!   credentials, they have proven it.
 //! * From feature level 8, connections to two incarnations of a node are never open at once.
 //! * A relayed connection is authenticated and admitted end to end, like a direct one.
-//! * Every queue is bounded in number and in bytes. Messages are dropped when theirs is full,
-//!   requests refused.
+//! * Messages and responses that wait for all peers share one memory pool. When a peer has its share, its appends are
+//!   dropped and its requests are not read. A request that waits is memory of its caller, and goes with it.
 //! * A request reported as not sent was not: no byte of it was handed to the socket.
 
 mod admission;
 mod answers;
+mod backlog;
 pub mod body;
 mod calls;
 pub mod frame;

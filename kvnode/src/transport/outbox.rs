@@ -3,71 +3,105 @@
 //! Losing a message is allowed, waiting for a slow peer is not: what does not fit is dropped and
 //! counted. Whatever waits when the connection is free goes out in one write.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 use kvcore::Level;
-use kvcore::message::PeerMessage;
+use kvcore::message::{LARGE_APPEND_BYTES, PeerMessage, entries_memory};
 use metrics::{Counter, Histogram, counter, histogram};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
 use super::admission::Wire;
+use super::backlog::{Backlog, Queued, release_buffer};
 use super::body::{ITEMS_PER_FRAME_MAX, append_message, message_items, message_size};
 use super::frame::{FrameError, FrameKind, Sender, append_frame};
 use super::hello::{Channel, Greeted};
 use super::link::Link;
+use crate::runtime::memory::Pool;
 
 /// Batches, one per turn of the core, that may wait for one peer.
 const BATCHES_MAX: usize = 1024;
-/// Bytes of messages that may wait for one peer.
-const BYTES_MAX: usize = 64 << 20;
+/// Bytes beyond a peer's share at which even heartbeats and votes are dropped.
+const EXCESS_BYTES_MAX: usize = 32 << 20;
+/// Bytes of small appends that may follow the batch that filled a peer's share.
+const SMALL_EXCESS_BYTES_MAX: usize = 256 << 10;
 /// A frame is closed when it holds this much, so that one write stays within a socket's reach.
 pub(super) const FRAME_BYTES_SOFT: usize = 1 << 20;
-/// Memory of a write buffer that is kept for the next write.
-pub(super) const BUFFER_BYTES_KEPT: usize = 4 << 20;
 
 /// The sending end of a peer's outbox.
 #[derive(Debug)]
 pub(super) struct Outbox {
-    batches: mpsc::Sender<Vec<PeerMessage>>,
-    queued_bytes: Arc<AtomicUsize>,
+    batches: mpsc::Sender<Batch>,
+    backlog: Backlog,
+    bytes_max: usize,
+    /// The backlog after the last batch that was queued within the peer's share.
+    filled_to: AtomicUsize,
     dropped: Counter,
 }
 
 /// The task's end of a peer's outbox.
 #[derive(Debug)]
 pub(super) struct OutboxTask {
-    batches: mpsc::Receiver<Vec<PeerMessage>>,
-    queued_bytes: Arc<AtomicUsize>,
+    batches: mpsc::Receiver<Batch>,
     dropped: Counter,
     frames: Counter,
     messages_per_frame: Histogram,
 }
 
+/// The messages of one turn. Their memory is released when the last one has been taken.
+#[derive(Debug)]
+struct Batch {
+    messages: std::vec::IntoIter<PeerMessage>,
+    _queued: Queued,
+}
+
+impl Iterator for Batch {
+    type Item = PeerMessage;
+
+    fn next(&mut self) -> Option<PeerMessage> {
+        self.messages.next()
+    }
+}
+
 /// An outbox and the task that empties it.
-pub(super) fn outbox() -> (Outbox, OutboxTask) {
+pub(super) fn outbox(pool: Pool) -> (Outbox, OutboxTask) {
     let (sender, receiver) = mpsc::channel(BATCHES_MAX);
-    let queued_bytes = Arc::new(AtomicUsize::new(0));
     let dropped = counter!("ringkv_peer_messages_dropped_total");
     let task = OutboxTask {
         batches: receiver,
-        queued_bytes: Arc::clone(&queued_bytes),
         dropped: dropped.clone(),
         frames: counter!("ringkv_peer_frames_sent_total", "kind" => "messages"),
         messages_per_frame: histogram!("ringkv_peer_messages_per_frame"),
     };
-    (Outbox { batches: sender, queued_bytes, dropped }, task)
+    let bytes_max = pool.limit() + EXCESS_BYTES_MAX;
+    let (backlog, filled_to) = (Backlog::new(pool), AtomicUsize::new(0));
+    (Outbox { batches: sender, backlog, bytes_max, filled_to, dropped }, task)
 }
 
 impl Outbox {
-    /// Queues messages without waiting; drops them all if there is no room.
-    pub fn send(&self, messages: Vec<PeerMessage>) {
-        let bytes: usize = messages.iter().map(message_size).sum();
+    /// Queues messages without waiting. A peer that has its share of the memory gets only a few small appends until it
+    /// has caught up, so one large value does not cost the other partitions their appends.
+    pub fn send(&self, mut messages: Vec<PeerMessage>) {
+        let is_full = self.backlog.is_full();
+        if is_full {
+            let takes_small =
+                self.backlog.bytes() < self.filled_to.load(Relaxed) + SMALL_EXCESS_BYTES_MAX;
+            let is_dropped = |message: &mut PeerMessage| {
+                let append = message.as_data_append();
+                append.is_some_and(|it| !takes_small || entries_memory(it) > LARGE_APPEND_BYTES)
+            };
+            let appends = messages.extract_if(.., is_dropped).count();
+            self.dropped.increment(appends as u64);
+        }
         let count = messages.len() as u64;
-        let queued = self.queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        if queued.saturating_add(bytes) > BYTES_MAX || self.batches.try_send(messages).is_err() {
-            self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        let is_stuck = self.backlog.bytes() > self.bytes_max;
+        let queued = self.backlog.add(messages.iter().map(message_size).sum());
+        if !is_full {
+            self.filled_to.store(self.backlog.bytes(), Relaxed);
+        }
+        let batch = Batch { messages: messages.into_iter(), _queued: queued };
+        if count > 0 && (is_stuck || self.batches.try_send(batch).is_err()) {
             self.dropped.increment(count);
         }
     }
@@ -117,8 +151,6 @@ impl OutboxTask {
                     return Ok(None);
                 }
             }
-            let bytes: usize = batches.iter().flatten().map(message_size).sum();
-            self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
             let sender = Sender::of(link.local());
             let mut messages = batches.drain(..).flatten().peekable();
             while messages.peek().is_some() {
@@ -136,8 +168,10 @@ impl OutboxTask {
                     writer.write_all(&buffer).await?;
                     writer.flush().await?;
                     buffer.clear();
-                    buffer.shrink_to(BUFFER_BYTES_KEPT);
                 }
+            }
+            if self.batches.is_empty() {
+                release_buffer(&mut buffer);
             }
             if !has_met && sender.level >= Level::EIGHTH {
                 // The upgrade is finished: the next connection records both incarnations.
@@ -154,9 +188,7 @@ impl OutboxTask {
 
     fn drop_queued(&mut self) {
         while let Ok(batch) = self.batches.try_recv() {
-            let bytes: usize = batch.iter().map(message_size).sum();
-            self.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
-            self.dropped.increment(batch.len() as u64);
+            self.dropped.increment(batch.messages.len() as u64);
         }
     }
 }

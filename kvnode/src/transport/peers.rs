@@ -26,6 +26,7 @@ use super::outbox::{Outbox, outbox};
 use super::troubles::Troubles;
 use crate::identity::local::LocalNode;
 use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::runtime::memory::Purpose;
 
 /// Sends messages and requests to other nodes. Cheap to clone; connections close with the last.
 #[derive(Clone, Debug)]
@@ -248,7 +249,7 @@ impl Peers {
         peers.retain(|known, _| view.node(*known).is_some());
         let [for_messages, for_requests, for_bulk] =
             Link::all(&shared.local, node, &shared.troubles);
-        let (outbox, outbox_task) = outbox();
+        let (outbox, outbox_task) = outbox(shared.local.memory().pool(Purpose::PeerOutput).clone());
         let ((calls, calls_task), (bulk, bulk_task)) = (calls(), calls());
         let bulk_wanted = Arc::new(Notify::new());
         let wanted = Arc::clone(&bulk_wanted);

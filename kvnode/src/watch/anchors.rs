@@ -3,26 +3,37 @@
 use std::cmp::Reverse;
 use std::time::Instant;
 
-use futures_util::future::try_join_all;
 use kvcore::outline::{Anchor, AppliedLog};
 use placement::PartitionId;
 
-use super::token::{ANCHORS_MAX, Position};
-use super::{Scope, Shared, State};
-use crate::rpc::error::RequestError;
+use super::token::ANCHORS_MAX;
+use super::{Scope, State};
 
 /// What a node knows of the log of a partition that it follows. Empty below feature level 8.
-#[derive(Clone, Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Anchored {
     /// The newest entry, and when the node heard of it.
     newest: Option<(Anchor, Instant)>,
-    /// The leader's log when it was last asked.
+    /// The leader's log at the last renewal.
     log: Option<AppliedLog>,
 }
 
+/// Whether a partition has the entry of an anchor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Confirmed,
+    Lost,
+    /// The leader has yet to respond.
+    Unknown,
+}
+
 impl Anchored {
-    pub fn new(log: Option<AppliedLog>) -> Self {
-        Self { newest: log.as_ref().map(|log| (log.anchor(), Instant::now())), log }
+    /// Records the leader's log.
+    pub fn set_log(&mut self, log: Option<AppliedLog>) {
+        if self.newest.is_none() {
+            self.newest = log.as_ref().map(|log| (log.anchor(), Instant::now()));
+        }
+        self.log = log;
     }
 
     /// Records an entry that came with events.
@@ -32,14 +43,20 @@ impl Anchored {
         self.newest = Some((newest.unwrap_or(anchor), Instant::now()));
     }
 
-    fn confirms(&self, anchor: Anchor) -> bool {
-        self.newest.is_some_and(|(newest, _)| newest.implies(anchor))
-            || self.log.as_ref().is_some_and(|log| log.includes(anchor))
+    /// Only a log that was read after the anchor arrived can show that the entry is lost.
+    pub fn check(&self, anchor: Anchor, is_log_current: bool) -> Verdict {
+        let is_confirmed = self.newest.is_some_and(|(newest, _)| newest.implies(anchor))
+            || self.log.as_ref().map_or(is_log_current, |log| log.includes(anchor));
+        match (is_confirmed, is_log_current) {
+            (true, _) => Verdict::Confirmed,
+            (false, true) => Verdict::Lost,
+            (false, false) => Verdict::Unknown,
+        }
     }
 }
 
 impl State {
-    /// The anchors for a token.
+    /// The anchors for a token, newest first.
     pub(super) fn anchors(&self, scope: Scope) -> Vec<(PartitionId, Anchor)> {
         let newest = |partition| Some((partition, self.feeds.get(&partition)?.anchored.newest?));
         let mut all: Vec<_> = scope.partitions().filter_map(newest).collect();
@@ -49,27 +66,20 @@ impl State {
             .map(|(partition, (anchor, _))| (partition, anchor))
             .collect()
     }
-}
 
-impl Shared {
-    /// Whether a partition lacks an entry that this token rests on. The token's partitions must be followed.
-    pub(super) async fn has_rolled_back(
-        &self,
-        token: &Position,
-        deadline: Instant,
-    ) -> Result<bool, RequestError> {
-        let checks = token.anchors.iter().map(|&(partition, anchor)| async move {
-            if self.state().feeds.get(&partition).is_none_or(|it| it.anchored.confirms(anchor)) {
-                return Ok::<_, RequestError>(false);
-            }
-            // The token may be from a node that was ahead of this one. A leader that has just committed a command is not behind.
-            let log = self.router.keep_events(partition, deadline).await?.log;
-            let is_lost = log.as_ref().is_some_and(|log| !log.includes(anchor));
-            if let Some(feed) = self.state().feeds.get_mut(&partition) {
-                feed.anchored.log = log;
-            }
-            Ok(is_lost)
+    /// Removes the confirmed anchors of a token that arrived at `since`. Returns whether an entry is lost.
+    pub(super) fn check_anchors(
+        &mut self,
+        anchors: &mut Vec<(PartitionId, Anchor)>,
+        since: Instant,
+    ) -> bool {
+        let mut is_lost = false;
+        anchors.retain(|(partition, anchor)| {
+            let feed = self.feeds.get_mut(partition);
+            let verdict = feed.map_or(Verdict::Unknown, |feed| feed.check_anchor(*anchor, since));
+            is_lost |= verdict == Verdict::Lost;
+            verdict != Verdict::Confirmed
         });
-        Ok(try_join_all(checks).await?.contains(&true))
+        is_lost
     }
 }

@@ -1,166 +1,317 @@
-//! Following partitions: asks the nodes that can tell, and passes on what they say.
+//! The task that follows partitions: it polls replicas for events, and renews the retention of events.
+//!
+//! Each round sends the requests that are due, one poll for each node. No request waits for another or cancels it. A
+//! partition that fails is polled apart from the others, so it never ends their wait.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use placement::{NodeId, PartitionId};
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
+use super::batch::{Batch, Item};
+use super::budget::Budget;
+use super::feed::Feed;
+use super::reader::Advances;
 use super::token::History;
-use super::{PAUSE, Shared, State, teller_of};
-use crate::rpc::events::{EventCursor, EventsFound};
+use super::{Scope, Shared, State, values};
+use crate::rpc::error::RequestError;
+use crate::rpc::events::{EventCursor, EventsFound, Kept, ON_THE_WAY, Probe};
 
-/// A node that has nothing to tell answers after this long.
-const WAIT: Duration = Duration::from_secs(1);
+/// A replica without events responds after this long. It bounds the time to notice a paused node.
+const WAIT: Duration = Duration::from_millis(500);
+/// A node whose response is this late is replaced by another replica. Scaled.
+const GRACE: Duration = Duration::from_millis(300);
+/// The least time between two rounds, so that a stream of writes is read in batches.
+const ROUND_SPACING: Duration = Duration::from_millis(10);
+/// After a response with this many events, the next round begins immediately.
+const BACKLOG_EVENTS: usize = 1000;
 /// How long after an event its watchers get a token.
 const TICK: Duration = Duration::from_millis(250);
 /// How often they get one if nothing happens.
 const TOKEN_EVERY: Duration = Duration::from_secs(10);
-/// How often partitions are asked again to keep their events; a few of these may fail.
-const KEEP_EVERY: Duration = Duration::from_secs(4 * 60);
-/// Partitions that are asked with one tick.
-const KEPT_PER_TICK: usize = 32;
-/// Time for a partition to answer that.
-const KEEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// A partition is followed for so long after its last watcher: it may come back.
-const LEFT_FOR: Duration = Duration::from_secs(60);
+/// A partition is followed for this long after its last watcher, which may return.
+const LINGER: Duration = Duration::from_secs(60);
+/// Renewals in progress at a time.
+const RENEWALS_MAX: usize = 64;
+/// A renewal stops counting toward that limit after this long, since its partition may have no leader.
+const RENEWAL_SLOT_TIME: Duration = Duration::from_millis(50);
+/// The first renewals time out early, so that a new watch soon learns of an unavailable partition. Scaled.
+const QUICK_RENEWALS: u32 = 5;
+const QUICK_RENEWAL_TIMEOUT: Duration = Duration::from_secs(1);
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why a node is polled for a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Attempt {
+    /// The last poll succeeded. Only this attempt waits for events.
+    Regular,
+    /// Another replica has failed.
+    Failover,
+    /// All replicas have failed.
+    Recheck,
+}
+
+/// A completed request.
+enum Response {
+    Polled { request: u64, node: NodeId, partitions: Vec<PartitionId>, found: EventsFound },
+    Renewed { partition: PartitionId, began: Instant, kept: Kept, leader: NodeId },
+    NotRenewed { partition: PartitionId, began: Instant, error: RequestError, probe: Option<Probe> },
+}
+
+/// The requests in progress.
+struct Requests {
+    running: FuturesUnordered<BoxFuture<'static, Response>>,
+    last_poll: u64,
+    /// When the regular polls end. With one deadline, the partitions of a node merge into one poll again.
+    wait_until: Instant,
+}
 
 /// Follows partitions as long as somebody watches any.
 pub(super) async fn follow(shared: Arc<Shared>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut token_at = Instant::now();
+    let now = Instant::now();
+    let mut requests = Requests { running: FuturesUnordered::new(), last_poll: 0, wait_until: now };
+    let (mut token_at, mut earliest_round, mut is_round_due) = (now, now, true);
     loop {
-        let Some(plan) = shared.plan() else { return };
-        let mut asked = FuturesUnordered::new();
-        for (node, partitions) in &plan {
-            asked.push(shared.ask(*node, partitions));
-        }
-        loop {
-            tokio::select! {
-                Some((node, found)) = asked.next() => {
-                    if shared.take(found) {
-                        sleep(PAUSE).await;
-                        break;
-                    }
-                    asked.push(shared.ask(node, &plan[&node]));
+        tokio::select! {
+            Some(response) = requests.running.next() => {
+                if shared.take(response) >= BACKLOG_EVENTS {
+                    earliest_round = Instant::now();
                 }
-                _ = ticks.tick() => {
-                    let is_due = token_at.elapsed() >= TOKEN_EVERY;
-                    if is_due {
-                        token_at = Instant::now();
-                    }
-                    if shared.tick(is_due) || asked.is_empty() {
-                        break;
-                    }
-                }
-                () = shared.changed.notified() => break,
+                is_round_due = true;
             }
+            _ = ticks.tick() => {
+                let is_token_due = token_at.elapsed() >= TOKEN_EVERY;
+                if is_token_due {
+                    token_at = Instant::now();
+                }
+                shared.tick(is_token_due);
+                is_round_due = true;
+            }
+            () = shared.changed.notified() => is_round_due = true,
+            () = sleep_until(earliest_round.into()), if is_round_due => {
+                let has_more = requests.round(&shared);
+                shared.progressed.notify_waiters();
+                let Some(has_more) = has_more else { break };
+                (earliest_round, is_round_due) = (Instant::now() + ROUND_SPACING, has_more);
+            }
+        }
+    }
+    shared.values.remove_idle(Duration::ZERO);
+}
+
+impl Requests {
+    /// Sends the requests that are due. Returns whether renewals are left over; none once no partition is followed.
+    fn round(&mut self, shared: &Arc<Shared>) -> Option<bool> {
+        let mut state = shared.state();
+        if state.feeds.is_empty() {
+            state.is_following = false;
+            return None;
+        }
+        let now = Instant::now();
+        self.poll(shared, &mut state, now);
+        Some(self.renew(shared, &mut state, now))
+    }
+
+    fn poll(&mut self, shared: &Arc<Shared>, state: &mut State, now: Instant) {
+        let mut polls: BTreeMap<(NodeId, Attempt), (u64, Vec<EventCursor>)> = BTreeMap::new();
+        for (&partition, feed) in state.feeds.iter_mut().filter(|(_, it)| it.is_poll_due(now)) {
+            let Some(node) = shared.router.event_source(partition, feed.origin, &feed.poll.failed)
+            else {
+                feed.back_off(now);
+                continue;
+            };
+            let (request, cursors) = polls.entry((node, Attempt::of(feed))).or_insert_with(|| {
+                self.last_poll += 1;
+                (self.last_poll, Vec::new())
+            });
+            feed.poll.request = Some(*request);
+            cursors.push(feed.cursor(partition, feed.through, feed.seen));
+        }
+        if self.wait_until < now + WAIT / 10 {
+            self.wait_until = now + WAIT;
+        }
+        for ((node, attempt), (request, cursors)) in polls {
+            let (wait_until, grace) = match attempt {
+                Attempt::Regular => (self.wait_until, shared.scaled(GRACE)),
+                Attempt::Failover => (now, shared.scaled(2 * GRACE)),
+                Attempt::Recheck => (now, ON_THE_WAY),
+            };
+            let router = Arc::clone(&shared.router);
+            let poll = async move {
+                let partitions = cursors.iter().map(|cursor| cursor.partition).collect();
+                let found = router.events(node, cursors, wait_until, grace).await;
+                Response::Polled { request, node, partitions, found }
+            };
+            self.running.push(poll.boxed());
+        }
+    }
+
+    /// Returns whether due renewals have to wait for a slot.
+    fn renew(&mut self, shared: &Arc<Shared>, state: &mut State, now: Instant) -> bool {
+        let running = state.feeds.values().filter_map(|feed| feed.renewal.running_since);
+        let mut slots_used = running.filter(|began| *began + RENEWAL_SLOT_TIME > now).count();
+        let mut has_more = false;
+        for (&partition, feed) in state.feeds.iter_mut().filter(|(_, it)| it.is_renewal_due(now)) {
+            if slots_used >= RENEWALS_MAX && !feed.renewal.is_urgent {
+                has_more = true;
+                continue;
+            }
+            slots_used += 1;
+            feed.renewal.running_since = Some(now);
+            let timeout = match feed.renewal.failures < QUICK_RENEWALS {
+                true => shared.scaled(QUICK_RENEWAL_TIMEOUT),
+                false => RENEWAL_TIMEOUT,
+            };
+            let (router, began) = (Arc::clone(&shared.router), now);
+            let (is_started, grace) = (feed.is_started, shared.scaled(GRACE));
+            let renewal = async move {
+                match router.keep_events(partition, began + timeout).await {
+                    Ok((kept, leader)) => Response::Renewed { partition, began, kept, leader },
+                    Err(error) => {
+                        let probe = match is_started {
+                            true => None,
+                            false => Some(router.probe(partition, grace).await),
+                        };
+                        Response::NotRenewed { partition, began, error, probe }
+                    }
+                }
+            };
+            self.running.push(renewal.boxed());
+        }
+        has_more
+    }
+}
+
+impl Attempt {
+    fn of(feed: &Feed) -> Self {
+        match (feed.is_unavailable(), feed.poll.failed.is_empty()) {
+            (false, true) => Self::Regular,
+            (false, false) => Self::Failover,
+            (true, _) => Self::Recheck,
         }
     }
 }
 
 impl Shared {
-    /// Whom to ask about which partitions; none once nobody watches any more.
-    fn plan(&self) -> Option<BTreeMap<NodeId, Vec<PartitionId>>> {
-        let mut state = self.state();
-        state.feeds.retain(|_, feed| feed.readers > 0 || feed.left_at.elapsed() < LEFT_FOR);
-        if state.feeds.is_empty() {
-            state.is_following = false;
-            return None;
-        }
-        let mut plan: BTreeMap<NodeId, Vec<PartitionId>> = BTreeMap::new();
-        for (partition, feed) in state.feeds.iter().filter(|(_, feed)| !feed.is_lost) {
-            if let Some(teller) = teller_of(&self.router, *partition, feed.teller) {
-                plan.entry(teller).or_default().push(*partition);
+    /// Applies a response. Returns the number of new events.
+    fn take(&self, response: Response) -> usize {
+        let (mut state, now) = (self.state(), Instant::now());
+        match response {
+            Response::Polled { request, node, partitions, found } => {
+                let (items, advances) = state.polled(request, node, &partitions, found);
+                let count = items.len();
+                state.publish(items, &advances, &self.budget);
+                return count;
+            }
+            Response::Renewed { partition, began, kept, leader } => {
+                if let Some(feed) = state.renewing(partition, began) {
+                    feed.renewed(partition, kept, leader, now);
+                }
+            }
+            Response::NotRenewed { partition, began, error, probe } => {
+                if let Some(feed) = state.renewing(partition, began) {
+                    feed.renewal_failed(error, now);
+                    // A partition that is merely slow accepts writes, which it would not record.
+                    if let Some(probe) = probe.filter(|probe| !probe.has_leader) {
+                        feed.start_unavailable(probe.newest, now);
+                    }
+                }
             }
         }
-        Some(plan)
+        0
     }
 
-    async fn ask(&self, node: NodeId, partitions: &[PartitionId]) -> (NodeId, EventsFound) {
-        let cursors = {
-            let state = self.state();
-            let feeds = partitions.iter().filter_map(|it| Some((*it, state.feeds.get(it)?)));
-            let cursor = |(partition, feed): (PartitionId, &super::Feed)| EventCursor {
-                partition,
-                after: feed.through,
-                kept_since: feed.kept.since,
-                seen: feed.seen,
-            };
-            feeds.map(cursor).collect()
-        };
-        (node, self.router.events(node, cursors, Instant::now() + WAIT).await)
-    }
-
-    /// Passes on what a node has told. Returns whether others have to be asked now.
-    fn take(&self, found: EventsFound) -> bool {
-        let mut state = self.state();
-        for news in found.news {
-            let partition = news.partition;
-            let Some(feed) = state.feeds.get(&partition) else { continue };
-            let events = news.events.into_iter().filter(|event| event.version > feed.through);
-            let events: Vec<_> = events.map(Arc::new).collect();
-            let anchor = found.anchors.get(&partition).copied();
-            let readers = state.readers.values().filter(|(scope, _)| scope.has(partition));
-            for (scope, reader) in readers {
-                reader.tell(partition, &events, anchor, || state.position(*scope).encode().into());
-            }
-            if let Some(feed) = state.feeds.get_mut(&partition) {
-                feed.through = feed.through.max(news.through);
-                feed.seen = feed.seen.max(news.seen);
-            }
-        }
-        for (partition, anchor) in found.anchors {
-            if let Some(feed) = state.feeds.get_mut(&partition) {
-                feed.anchored.advance(anchor);
-            }
-        }
-        let has_lost = !found.gone.is_empty();
-        found.gone.into_iter().for_each(|partition| state.lose(partition));
-        for partition in &found.elsewhere {
-            if let Some(feed) = state.feeds.get_mut(partition) {
-                feed.teller += 1;
-            }
-        }
-        has_lost || !found.elsewhere.is_empty()
-    }
-
-    /// What is due from time to time. Returns whether other partitions are to be followed now.
-    fn tick(self: &Arc<Self>, is_token_due: bool) -> bool {
+    fn tick(&self, is_token_due: bool) {
         let mut state = self.state();
         if let Some(view) = self.router.view() {
             state.meet(History::of(&view));
         }
-        state.hand_out_tokens(is_token_due);
-        let due = state.feeds.iter_mut().filter(|(_, feed)| {
-            feed.readers > 0 && !feed.is_lost && feed.kept_at.elapsed() >= KEEP_EVERY
-        });
-        for (partition, feed) in due.take(KEPT_PER_TICK) {
-            feed.kept_at = Instant::now();
-            let (router, partition) = (Arc::clone(&self.router), *partition);
-            tokio::spawn(async move {
-                // If it fails, it is asked again before its events go.
-                let _ = router.keep_events(partition, Instant::now() + KEEP_TIMEOUT).await;
-            });
-        }
-        state.feeds.values().any(|feed| feed.readers == 0 && feed.left_at.elapsed() >= LEFT_FOR)
+        state.drop_unwatched_feeds();
+        state.tend_readers(is_token_due, &self.budget);
+        drop(state);
+        self.values.remove_idle(values::KEPT_FOR);
     }
 }
 
 impl State {
-    /// Gives a token to all watchers that were told something since their last one, or to `all`.
-    fn hand_out_tokens(&self, all: bool) {
-        let mut positions = HashMap::new();
-        for (scope, reader) in self.readers.values() {
-            let (position, token) = positions.entry(*scope).or_insert_with(|| {
-                let position = self.position(*scope);
-                let token: Arc<str> = position.encode().into();
-                (position, token)
-            });
-            reader.progress(all, position, || Arc::clone(token));
+    /// The feed that waits for this renewal. The partition may have been dropped and followed again.
+    fn renewing(&mut self, partition: PartitionId, began: Instant) -> Option<&mut Feed> {
+        self.feeds.get_mut(&partition).filter(|feed| feed.renewal.running_since == Some(began))
+    }
+
+    /// The feed that waits for this poll.
+    fn polling(&mut self, partition: PartitionId, request: u64) -> Option<&mut Feed> {
+        self.feeds.get_mut(&partition).filter(|feed| feed.poll.request == Some(request))
+    }
+
+    /// Advances the feeds of a poll, and returns their new events.
+    fn polled(
+        &mut self,
+        request: u64,
+        node: NodeId,
+        partitions: &[PartitionId],
+        found: EventsFound,
+    ) -> (Vec<Item>, Advances) {
+        let (mut items, mut advances) = (Vec::new(), Advances::new());
+        for news in found.news {
+            let partition = news.partition;
+            let Some(feed) = self.polling(partition, request) else { continue };
+            feed.seen = feed.seen.max(news.seen);
+            let (after, anchor) = (feed.through, found.anchors.get(&partition).copied());
+            if news.through <= after {
+                continue;
+            }
+            (feed.through, feed.origin) = (news.through, node);
+            if let Some(anchor) = anchor {
+                feed.anchored.advance(anchor);
+            }
+            advances.insert(partition, after..=news.through);
+            let events = news.events.into_iter().filter(|event| event.version > after);
+            items.extend(events.map(|event| Item { partition, event, anchor, source: node }));
         }
+        for partition in found.gone {
+            if self.polling(partition, request).is_some() {
+                self.lose(partition);
+            }
+        }
+        let (elsewhere, now) = (BTreeSet::from_iter(found.elsewhere), Instant::now());
+        for &partition in partitions {
+            let Some(feed) = self.polling(partition, request) else { continue };
+            feed.poll.request = None;
+            match elsewhere.contains(&partition) {
+                true => feed.poll.failed.push(node),
+                false => feed.poll_succeeded(node, now),
+            }
+        }
+        (items, advances)
+    }
+
+    fn publish(&self, items: Vec<Item>, advances: &Advances, budget: &Budget) {
+        if advances.is_empty() {
+            return;
+        }
+        self.trim_queues(budget);
+        let batch = Batch::new(items, &budget.queues);
+        for reader in self.readers.values() {
+            reader.update(|queue| queue.push_live(&batch, advances));
+        }
+    }
+
+    fn drop_unwatched_feeds(&mut self) {
+        let now = Instant::now();
+        let is_all_watched = self.scopes.keys().any(|scope| scope.count > 1);
+        self.feeds.retain(|partition, feed| {
+            if is_all_watched || self.scopes.contains_key(&Scope::single(*partition)) {
+                feed.unwatched_since = None;
+                return true;
+            }
+            now < *feed.unwatched_since.get_or_insert(now) + LINGER
+        });
     }
 }

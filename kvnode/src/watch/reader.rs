@@ -1,7 +1,14 @@
-//! What waits for one watcher.
+//! The queue and the position of one watcher.
+//!
+//! A watcher is normally at the head of each feed, and its queue shares the node's batches. For a partition in which it
+//! is elsewhere, it has a cursor: every wanted event up to the cursor is sent or queued, and no later one. A watcher
+//! that is behind skips live events and reads from the replicas instead. So a queue can be dropped at any time without
+//! losing an event, by turning it into cursors.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::ops::{Range, RangeInclusive};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use bytes::Bytes;
 use kvcore::Version;
@@ -10,24 +17,25 @@ use kvcore::partition::{Change, KeyEvent};
 use placement::PartitionId;
 use tokio::sync::Notify;
 
-use super::token::Position;
+use super::Scope;
+use super::batch::{Batch, Item, Token};
+use super::budget::{Budget, Charge, Part};
+use super::token::{ANCHORS_MAX, Position};
 
-/// Bytes of events that may wait for a watcher. One that is further behind is sent its token, and goes on with that.
-const WAITING_BYTES_MAX: usize = 1 << 20;
+/// The memory of one cursor in a half-full B-tree.
+pub(super) const CURSOR_BYTES: usize = 64;
+/// An empty queue keeps this much capacity.
+const SLOTS_KEPT: usize = 4;
 
-/// Something to tell a watcher.
+/// How a response has moved the head of each feed: from the first version to the last.
+pub(super) type Advances = BTreeMap<PartitionId, RangeInclusive<Version>>;
+
+/// Something to send to a watcher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
     /// A key changed.
-    Event {
-        /// Its partition.
-        partition: PartitionId,
-        /// What happened.
-        event: Arc<KeyEvent>,
-        /// A log entry that is at least as new. Since feature level 8.
-        anchor: Option<Anchor>,
-    },
-    /// The token with which to go on after all that was told.
+    Event(Item),
+    /// The token that resumes after everything sent so far.
     Progress(Arc<str>),
 }
 
@@ -50,184 +58,307 @@ impl Interest {
     }
 }
 
-/// A watcher, as those see it that have something for it.
+/// A watcher's position in a partition, where it differs from the head of the feed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Cursor {
+    pub after: Version,
+    /// The first token waits until the cursor has reached this version.
+    pub target: Version,
+    /// The last attempt to read an event or its value has failed.
+    pub has_failed: bool,
+}
+
+/// What a watcher does next.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Next {
+    Send(Notice),
+    /// Read the partitions in which it is behind.
+    CatchUp,
+    Wait,
+    End,
+}
+
+/// A registered watcher. Lock the node's state before its queue.
 #[derive(Debug)]
 pub(super) struct Reader {
-    interest: Interest,
-    waiting: Mutex<Waiting>,
+    pub scope: Scope,
+    /// When its request arrived.
+    pub opened_at: Instant,
+    queue: Mutex<Queue>,
     woken: Notify,
 }
 
-#[derive(Debug, Default)]
-struct Waiting {
-    notices: VecDeque<Notice>,
-    bytes: usize,
-    /// Events were told since the last token.
-    has_news: bool,
-    /// Nothing comes any more.
-    is_over: bool,
-    /// Up to these versions it knows the partitions already, from another node that was ahead of this one.
-    known: BTreeMap<PartitionId, Version>,
+/// The mutable state of a watcher.
+#[derive(Debug)]
+pub(super) struct Queue {
+    scope: Scope,
+    interest: Interest,
+    entries: VecDeque<Entry>,
+    pub cursors: BTreeMap<PartitionId, Cursor>,
+    /// Anchors of the watcher's token in unavailable partitions. Its new tokens repeat them until they are checked.
+    pub unchecked: Vec<(PartitionId, Anchor)>,
+    /// Whether it has received a token on this stream.
+    pub has_begun: bool,
+    pub needs_token: bool,
+    has_token_queued: bool,
+    pub needs_catch_up: bool,
+    /// Nothing is queued any more.
+    pub is_over: bool,
+    /// When the watcher last asked for a notice.
+    pub polled_at: Instant,
+    queues_part: Part,
+    cursors_part: Part,
+    entries_charge: Charge,
+    cursors_charge: Charge,
+}
+
+#[derive(Debug)]
+enum Entry {
+    /// The range starts at a wanted event.
+    Events(Arc<Batch>, Range<usize>),
+    Token(Arc<Token>),
 }
 
 impl Reader {
-    pub fn new(interest: Interest, known: BTreeMap<PartitionId, Version>) -> Self {
-        let waiting = Mutex::new(Waiting { known, ..Waiting::default() });
-        Self { interest, waiting, woken: Notify::new() }
+    /// A watcher at the head of its feeds, which has yet to receive a token.
+    pub fn new(scope: Scope, interest: Interest, opened_at: Instant, budget: &Budget) -> Self {
+        let queue = Queue {
+            scope,
+            interest,
+            entries: VecDeque::new(),
+            cursors: BTreeMap::new(),
+            unchecked: Vec::new(),
+            has_begun: false,
+            needs_token: true,
+            has_token_queued: false,
+            needs_catch_up: false,
+            is_over: false,
+            polled_at: Instant::now(),
+            queues_part: budget.queues.clone(),
+            cursors_part: budget.cursors.clone(),
+            entries_charge: budget.queues.charge(0),
+            cursors_charge: budget.cursors.charge(0),
+        };
+        Self { scope, opened_at, queue: Mutex::new(queue), woken: Notify::new() }
     }
 
-    fn waiting(&self) -> std::sync::MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the queue. Use [`Reader::update`] for a change that the watcher must notice.
+    pub fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether it wants to know of an event.
-    pub fn wants(&self, event: &KeyEvent) -> bool {
-        self.interest.has(event)
+    /// Changes the queue, and wakes the watcher if it has something to do.
+    pub fn update(&self, change: impl FnOnce(&mut Queue)) {
+        let mut queue = self.queue();
+        change(&mut queue);
+        queue.recharge();
+        let has_work = !queue.entries.is_empty() || queue.needs_catch_up || queue.is_over;
+        drop(queue);
+        if has_work {
+            self.woken.notify_one();
+        }
     }
 
-    /// Tells what happened in a partition: all of it or nothing, so that the last token stays right. `token` is the
-    /// one before it.
-    pub fn tell(
-        &self,
-        partition: PartitionId,
-        events: &[Arc<KeyEvent>],
-        anchor: Option<Anchor>,
-        token: impl FnOnce() -> Arc<str>,
-    ) {
-        let mut waiting = self.waiting();
-        if waiting.is_over {
-            return;
-        }
-        let known = waiting.known.get(&partition).copied().unwrap_or_default();
-        let news = events.iter().filter(|event| event.version > known && self.wants(event));
-        let news: Vec<_> = news.cloned().collect();
-        if news.is_empty() {
-            return;
-        }
-        let bytes: usize = news.iter().map(|event| size_of(event)).sum();
-        if waiting.bytes + bytes > WAITING_BYTES_MAX && !waiting.notices.is_empty() {
-            if waiting.known.is_empty() {
-                waiting.notices.push_back(Notice::Progress(token()));
-            }
-            waiting.is_over = true;
-        } else {
-            waiting.bytes += bytes;
-            waiting.has_news = true;
-            let notices = news.into_iter().map(|event| Notice::Event { partition, event, anchor });
-            waiting.notices.extend(notices);
-        }
-        drop(waiting);
-        self.woken.notify_one();
-    }
-
-    /// Hands out a token, if there were events since the last one, or `always`.
-    pub fn progress(&self, always: bool, heads: &Position, token: impl FnOnce() -> Arc<str>) {
-        let mut waiting = self.waiting();
-        if waiting.is_over || !(waiting.has_news || always) {
-            return;
-        }
-        if !waiting.known.is_empty() {
-            // A token must not go back.
-            let heads: BTreeMap<_, _> = heads.iter().collect();
-            waiting.known.retain(|partition, known| heads.get(partition) < Some(known));
-            if !waiting.known.is_empty() {
-                return;
-            }
-        }
-        waiting.has_news = false;
-        // Of two tokens without an event between them, the later one is enough.
-        if let Some(Notice::Progress(_)) = waiting.notices.back() {
-            waiting.notices.pop_back();
-        }
-        waiting.notices.push_back(Notice::Progress(token()));
-        drop(waiting);
-        self.woken.notify_one();
-    }
-
-    /// Nothing comes any more.
+    /// Ends the stream after what is queued.
     pub fn end(&self) {
-        self.waiting().is_over = true;
-        self.woken.notify_one();
+        self.update(|queue| queue.is_over = true);
     }
 
-    /// The next notice; none once nothing comes any more.
-    pub async fn next(&self) -> Option<Notice> {
-        loop {
-            {
-                let mut waiting = self.waiting();
-                if let Some(notice) = waiting.notices.pop_front() {
-                    if let Notice::Event { event, .. } = &notice {
-                        waiting.bytes -= size_of(event);
-                    }
-                    return Some(notice);
-                }
-                if waiting.is_over {
-                    return None;
-                }
-            }
-            self.woken.notified().await;
-        }
+    /// Waits after [`Next::Wait`].
+    pub async fn woken(&self) {
+        self.woken.notified().await;
     }
 }
 
-fn size_of(event: &KeyEvent) -> usize {
-    const OVERHEAD: usize = 64;
-    OVERHEAD + event.key.len()
+impl Queue {
+    /// Takes the next notice.
+    pub fn pop(&mut self) -> Next {
+        self.polled_at = Instant::now();
+        match self.entries.pop_front() {
+            Some(Entry::Events(batch, range)) => {
+                let item = batch.items[range.start].clone();
+                if let Some(rest) = self.entry(&batch, range.start + 1..range.end) {
+                    self.entries.push_front(rest);
+                }
+                Next::Send(Notice::Event(item))
+            }
+            Some(Entry::Token(token)) => {
+                (self.has_begun, self.has_token_queued) = (true, false);
+                Next::Send(Notice::Progress(Arc::clone(&token.text)))
+            }
+            None if self.is_over => Next::End,
+            None => {
+                self.entries.shrink_to(SLOTS_KEPT);
+                self.recharge();
+                if std::mem::take(&mut self.needs_catch_up) { Next::CatchUp } else { Next::Wait }
+            }
+        }
+    }
+
+    /// Queues the events with which the feeds have advanced.
+    pub fn push_live(&mut self, batch: &Arc<Batch>, advances: &Advances) {
+        let range = batch.range(self.scope);
+        if self.cursors.is_empty() {
+            return self.push(batch, range);
+        }
+        let is_next = |item: &Item| {
+            self.cursors.get(&item.partition).is_none_or(|cursor| {
+                let is_behind = cursor.after < *advances[&item.partition].start();
+                !is_behind && item.event.version > cursor.after
+            })
+        };
+        let wanted = batch.items[range.clone()].iter().filter(|it| self.interest.has(&it.event));
+        let own: Option<Vec<Item>> = match wanted.clone().all(is_next) {
+            true => None,
+            false => Some(wanted.filter(|item| is_next(item)).cloned().collect()),
+        };
+        for (partition, advance) in advances {
+            if self.cursors.get(partition).is_some_and(|cursor| advance.contains(&cursor.after)) {
+                self.cursors.remove(partition);
+            }
+        }
+        match own {
+            None => self.push(batch, range),
+            Some(items) => {
+                // Each of many watchers may need a copy.
+                let is_over_budget = self.queues_part.is_full() && !items.is_empty();
+                self.push_own(items);
+                if is_over_budget {
+                    self.rewind();
+                }
+            }
+        }
+    }
+
+    /// Queues events that were read for this watcher alone.
+    pub fn push_own(&mut self, mut items: Vec<Item>) {
+        items.retain(|item| self.interest.has(&item.event));
+        if !items.is_empty() {
+            let batch = Batch::new(items, &self.queues_part);
+            self.push(&batch, 0..batch.items.len());
+        }
+    }
+
+    /// Moves a cursor over the events after `read.start()` up to `read.end()`, but not past the head of the feed.
+    /// Returns the versions to queue: after the first, up to the last. None if that is no progress, or leaves a gap.
+    pub fn advance(
+        &mut self,
+        partition: PartitionId,
+        read: RangeInclusive<Version>,
+        head: Version,
+    ) -> Option<(Version, Version)> {
+        let cursor = self.cursors.get_mut(&partition)?;
+        let (after, through) = (cursor.after, head.min(*read.end()));
+        if after < *read.start() || through <= after {
+            return None;
+        }
+        (cursor.after, cursor.has_failed) = (through, false);
+        if through == head {
+            self.cursors.remove(&partition);
+        }
+        Some((after, through))
+    }
+
+    /// Whether to queue a token now. The first token of a resumed watch follows the events that the watcher has missed,
+    /// except those that cannot be read.
+    pub fn is_token_due(&self, is_unavailable: impl Fn(PartitionId) -> bool) -> bool {
+        let is_awaited = |(partition, cursor): (&PartitionId, &Cursor)| {
+            cursor.after < cursor.target && !(cursor.has_failed && is_unavailable(*partition))
+        };
+        self.needs_token
+            && !self.has_token_queued
+            && !self.is_over
+            && (self.has_begun || !self.cursors.iter().any(is_awaited))
+    }
+
+    /// Queues a token. `shared` is the token of `heads`.
+    pub fn push_token(&mut self, heads: &Position, shared: &Arc<Token>) {
+        let token = if self.cursors.is_empty() && self.unchecked.is_empty() {
+            Arc::clone(shared)
+        } else if self.has_begun && self.queues_part.is_full() {
+            return;
+        } else {
+            let mut position = heads.clone();
+            for (partition, cursor) in &self.cursors {
+                position.versions[(partition.get() - self.scope.first) as usize] = cursor.after;
+            }
+            let unchecked = self.unchecked.iter().take(ANCHORS_MAX / 2);
+            position.anchors = unchecked.chain(&heads.anchors).take(ANCHORS_MAX).copied().collect();
+            Token::new(&position, &self.queues_part)
+        };
+        (self.needs_token, self.has_token_queued) = (false, true);
+        self.entries.push_back(Entry::Token(token));
+    }
+
+    /// When the oldest queued entry was created.
+    pub fn oldest(&self) -> Option<Instant> {
+        self.entries.front().map(|entry| match entry {
+            Entry::Events(batch, _) => batch.created_at,
+            Entry::Token(token) => token.created_at,
+        })
+    }
+
+    /// Replaces the queue with cursors. Evicts the watcher if the cursors do not fit.
+    pub fn rewind(&mut self) {
+        for entry in std::mem::take(&mut self.entries) {
+            let Entry::Events(batch, range) = entry else { continue };
+            for item in &batch.items[range] {
+                if self.interest.has(&item.event) {
+                    self.move_before(item);
+                }
+            }
+        }
+        (self.needs_token, self.has_token_queued, self.needs_catch_up) = (true, false, true);
+        self.recharge();
+        if self.is_over || (self.cursors_part.is_full() && !self.cursors.is_empty()) {
+            self.evict();
+        }
+    }
+
+    /// Takes back the event that was popped last, so that other partitions go first.
+    pub fn postpone(&mut self, item: &Item) {
+        self.move_before(item).has_failed = true;
+        self.rewind();
+    }
+
+    /// Ends the stream immediately. The watcher resumes with its last token.
+    pub fn evict(&mut self) {
+        self.is_over = true;
+        self.entries = VecDeque::new();
+        self.cursors.clear();
+        self.recharge();
+    }
+
+    fn move_before(&mut self, item: &Item) -> &mut Cursor {
+        let version = item.event.version;
+        let after = Version(version.get().saturating_sub(1));
+        let new = Cursor { after, target: version, has_failed: false };
+        let cursor = self.cursors.entry(item.partition).or_insert(new);
+        (cursor.after, cursor.target) = (cursor.after.min(after), cursor.target.max(version));
+        cursor
+    }
+
+    fn push(&mut self, batch: &Arc<Batch>, range: Range<usize>) {
+        if !self.is_over
+            && let Some(entry) = self.entry(batch, range)
+        {
+            self.entries.push_back(entry);
+            self.needs_token = true;
+        }
+    }
+
+    fn entry(&self, batch: &Arc<Batch>, range: Range<usize>) -> Option<Entry> {
+        let first = range.clone().find(|index| self.interest.has(&batch.items[*index].event))?;
+        Some(Entry::Events(Arc::clone(batch), first..range.end))
+    }
+
+    /// The slots that every watcher keeps are not charged, since no eviction could free them.
+    fn recharge(&mut self) {
+        let slots = self.entries.capacity().saturating_sub(SLOTS_KEPT);
+        self.entries_charge.resize(slots * size_of::<Entry>());
+        self.cursors_charge.resize(self.cursors.len() * CURSOR_BYTES);
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::http::tests::fake::first_view;
-    use crate::watch::token::History;
-
-    fn event(version: u64, key: &[u8]) -> Arc<KeyEvent> {
-        let key = Bytes::copy_from_slice(key);
-        Arc::new(KeyEvent { version: Version(version), change: Change::Put, key })
-    }
-
-    #[tokio::test]
-    async fn a_watcher_that_reads_nothing_is_ended_with_the_token_before_what_it_missed() {
-        let reader = Reader::new(Interest::default(), BTreeMap::new());
-        let partition = PartitionId::new(0);
-        let long = [7; 4000];
-        for version in 1..1000 {
-            reader.tell(partition, &[event(version, &long)], None, || {
-                (version - 1).to_string().into()
-            });
-        }
-        assert!(reader.waiting().is_over);
-        let (mut last, mut token) = (0, None);
-        while let Some(notice) = reader.next().await {
-            match notice {
-                Notice::Event { event, .. } => last = event.version.get(),
-                Notice::Progress(text) => token = Some(text),
-            }
-        }
-        assert!(last > 200);
-        assert_eq!(token.as_deref(), Some(&*last.to_string()));
-    }
-
-    #[tokio::test]
-    async fn what_another_node_has_told_is_not_told_again() {
-        let partition = PartitionId::new(0);
-        let interest = Interest { prefix: "a".into(), all: false };
-        let reader = Reader::new(interest, BTreeMap::from([(partition, Version(5))]));
-        let events = [event(5, b"a5"), event(6, b"b6"), event(7, b"a7")];
-        reader.tell(partition, &events, None, || "".into());
-        let told = reader.next().await;
-        assert_eq!(told, Some(Notice::Event { partition, event: event(7, b"a7"), anchor: None }));
-    }
-
-    #[test]
-    fn there_is_no_token_until_this_node_is_as_far_as_the_watcher() {
-        let (first, history) = (PartitionId::new(0), History::of(&first_view()));
-        let reader = Reader::new(Interest::default(), BTreeMap::from([(first, Version(5))]));
-        for (head, tokens) in [(4, 0), (5, 1)] {
-            let heads =
-                Position { history, first, versions: vec![Version(head)], anchors: Vec::new() };
-            reader.progress(true, &heads, || heads.encode().into());
-            assert_eq!(reader.waiting().notices.len(), tokens, "at version {head}");
-        }
-    }
-}
+mod tests;

@@ -32,12 +32,12 @@ pub struct Position {
     pub(super) first: PartitionId,
     /// All events up to these versions have been told.
     pub(super) versions: Vec<Version>,
-    /// Entries of the partitions that changed last.
+    /// Entries of the partitions that changed last, newest first.
     pub(super) anchors: Vec<(PartitionId, Anchor)>,
 }
 
 /// A history in which each version means one thing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct History {
     cluster: u64,
     recoveries: u64,
@@ -78,7 +78,7 @@ impl Position {
     pub fn decode(text: &str) -> Option<Self> {
         let Some((token, anchor)) = text.split_once('.') else { return Self::decode_token(text) };
         let mut position = Self::decode_token(token)?;
-        position.anchors.push(take_anchor(&mut &unseal(anchor)?[..])?);
+        position.anchors.insert(0, take_anchor(&mut &unseal(anchor)?[..])?);
         Some(position)
     }
 

@@ -1,21 +1,23 @@
 //! Garbage collection of blob files: the live values of the oldest files move to new ones, a bounded amount at a time.
 
-use super::Obstacle;
+use super::conditions::Space;
+use super::{Obstacle, inspect};
 use crate::blobs::{self, BlobBytes, BlobFile};
 use crate::database::Database;
 use crate::keys::{self, Family};
 
 /// Less garbage than this is left alone.
 const GARBAGE_BYTES_MIN: u64 = 8 << 20;
-/// Bytes of blob files in a round. Level 0 waits while a round compacts the level below it.
+/// Live bytes that a round moves. Level 0 waits while a round compacts the level below it.
 const ROUND_BYTES: u64 = 512 << 20;
 
 /// How much garbage is tolerated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tolerance {
-    /// A third, while clients write: moving live values competes with them, and waiting leaves fewer to move.
-    Busy,
-    /// A tenth, on a node that is quiet or short of space.
+    /// A third, while clients write: moving live values competes with them, and waiting leaves fewer to move. But no
+    /// more than half of the disk's headroom, down to a tenth.
+    Busy { headroom: u64 },
+    /// A tenth, on a quiet node.
     Tight,
 }
 
@@ -27,31 +29,32 @@ pub(super) fn is_due(
     tolerance: Tolerance,
     has_begun: bool,
 ) -> bool {
-    let one_in = match tolerance {
-        Tolerance::Busy => 3,
-        Tolerance::Tight => 10,
+    let stored = blobs.total + table_bytes;
+    let tolerated = match tolerance {
+        Tolerance::Busy { headroom } => (headroom / 2).clamp(stored / 10, stored / 3),
+        Tolerance::Tight => stored / 10,
     };
-    let tolerated = ((blobs.total + table_bytes) / one_in).max(GARBAGE_BYTES_MIN);
+    let tolerated = tolerated.max(GARBAGE_BYTES_MIN);
     blobs.garbage >= if has_begun { tolerated / 2 } else { tolerated }
 }
 
 /// How many of the oldest files fit into so many bytes; at least one.
-fn files_within(files: &[BlobFile], bytes_max: u64) -> usize {
+fn files_within(files: &[BlobFile], bytes_max: u64, size: impl Fn(&BlobFile) -> u64) -> usize {
     let mut bytes = 0;
     let fits = |file: &&BlobFile| {
-        bytes += file.bytes;
+        bytes += size(file);
         bytes <= bytes_max
     };
     files.iter().take_while(fits).count().max(1)
 }
 
-/// Rewrites the oldest blob files, up to the number `through` and within `bytes_max`. `available` is the free space
-/// on the disk. Returns the bytes of the files that went; 0 if there was none to rewrite.
+/// Rewrites the oldest blob files, up to the number `through` and within `bytes_max`. Returns the bytes of the files
+/// that went; 0 if there was none to rewrite.
 pub(super) fn round(
     database: &Database,
     through: u64,
     bytes_max: u64,
-    available: u64,
+    space: Space,
 ) -> Result<u64, Obstacle> {
     let all = database.blob_files()?;
     // The newest may be one that a flush is still writing.
@@ -59,12 +62,19 @@ pub(super) fn round(
     let all = &all[..all.len().min(live.unwrap_or(usize::MAX))];
     let wanted = &all[..all.partition_point(|file| file.number <= through)];
     let Some(oldest) = wanted.first() else { return Ok(0) };
-    if available < oldest.bytes {
+    if space.available < oldest.bytes {
         return Err(Obstacle::NoSpace);
     }
-    // The old files go only when the round has ended, and RocksDB may move more than its share as new ones appear.
-    let round_bytes = ROUND_BYTES.max(2 * database.all_table_bytes(Family::Data));
-    let files = &wanted[..files_within(wanted, round_bytes.min(bytes_max).min(available / 3))];
+    // The old files go only when the round has ended, and RocksDB may move more than its share as new ones appear. A
+    // round must not make the node reject writes, so it uses the reserve only if that is in use already.
+    let free = if space.headroom > 0 { space.headroom } else { space.available };
+    let moved_max = ROUND_BYTES.max(2 * database.all_table_bytes(Family::Data)).min(free / 3);
+    let garbage = inspect::blob_garbage(database);
+    let live_bytes = |file: &BlobFile| {
+        file.bytes.saturating_sub(garbage.get(&file.number).copied().unwrap_or(0))
+    };
+    let files = &wanted[..files_within(wanted, bytes_max, |file| file.bytes)];
+    let files = &files[..files_within(files, moved_max, live_bytes)];
     let go_on = || !database.is_stopping();
     if !files.iter().take_while(|_| go_on()).all(|file| blobs::is_intact(&file.path)) {
         // Damage to garbage does no harm, unless a reader of an older state still keeps that value alive.
@@ -93,8 +103,11 @@ mod tests {
             let blobs = BlobBytes { total: 900 * MIB, garbage: garbage * MIB };
             is_due(blobs, 0, tolerance, has_begun)
         };
-        assert!(!due(299, Tolerance::Busy, false) && due(300, Tolerance::Busy, false));
-        assert!(!due(149, Tolerance::Busy, true) && due(150, Tolerance::Busy, true));
+        let busy = |headroom: u64| Tolerance::Busy { headroom: headroom * MIB };
+        assert!(!due(299, busy(9000), false) && due(300, busy(9000), false));
+        assert!(!due(149, busy(9000), true) && due(150, busy(9000), true));
+        assert!(!due(199, busy(400), false) && due(200, busy(400), false));
+        assert!(!due(89, busy(0), false) && due(90, busy(0), false));
         assert!(!due(89, Tolerance::Tight, false) && due(90, Tolerance::Tight, false));
         let all_garbage = BlobBytes { total: 100 * MIB, garbage: 99 * MIB };
         assert!(!is_due(all_garbage, 100_000 * MIB, Tolerance::Tight, false));

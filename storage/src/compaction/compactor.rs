@@ -4,33 +4,30 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kvcore::flow::Pressure;
 use kvcore::message::DiskRoom;
 use placement::PartitionId;
 
-use super::Obstacle;
 use super::blob_gc::{self, Tolerance};
+use super::conditions::{Load, LoadMeter};
 use super::deletions::{Allowance, Deletions, TOMBSTONES_MIN};
+use super::survey::Survey;
+use super::{Obstacle, SLICE_BYTES_MIN, inspect, slice_bytes};
 use crate::database::Database;
 use crate::guard::DiskGuard;
 use crate::keys::{self, Family, KeyRange};
-use crate::options::BASE_LEVEL_BYTES;
+use crate::options::{BASE_LEVEL_BYTES, COMPACTION_BYTES_MAX};
 use crate::stats::FLUSH_BYTES_MIN;
 
 /// In a smaller store a few deletions are not followed up.
 const STORE_BYTES_MIN: u64 = 4 << 20;
 /// What the flushes and syncs around a compaction cost, as bytes.
 const OVERHEAD_BYTES: u64 = 16 << 20;
-/// A compaction of many partitions runs in about so many slices, each of at least [`SLICE_BYTES_MIN`]. Each slice
-/// begins with a flush and a compaction of level 0.
-const SLICES: u64 = 16;
-const SLICE_BYTES_MIN: u64 = 128 << 20;
 /// How often a compaction that costs too much is considered again.
 const RECONSIDER_EVERY: Duration = Duration::from_secs(5);
-/// A node is quiet if clients wrote less than this per second, over [`RECONSIDER_EVERY`].
-const QUIET_BYTES_PER_SECOND: f64 = (1 << 20) as f64;
 /// The pause after garbage collection has met an obstacle; doubled each time in a row.
 const RETRY_MIN: Duration = Duration::from_secs(5);
 const RETRY_MAX: Duration = Duration::from_secs(3600);
@@ -42,17 +39,13 @@ pub struct Compactor {
     disk: Arc<DiskGuard>,
     allowance: Allowance,
     deletions_not_before: Instant,
-    /// Whether the disk has been looked at since the start.
-    has_started: bool,
-    /// When the rate of writes was measured last, and the bytes written until then.
-    written: (Instant, u64),
-    is_quiet: bool,
+    meter: LoadMeter,
+    survey: Survey,
     /// RocksDB's number of the set of files in which blobs were measured last.
     measured: u64,
     have_files_changed: bool,
     /// Whether files have changed since the node was last quiet.
     may_have_obsolete_files: bool,
-    is_collecting: bool,
     /// Blob files up to this number are rewritten whatever garbage they are known to hold.
     rewrite_through: Option<u64>,
     blobs_not_before: Instant,
@@ -69,13 +62,11 @@ impl Compactor {
             disk,
             allowance: Allowance::new(now),
             deletions_not_before: now,
-            has_started: false,
-            written: (now, 0),
-            is_quiet: false,
+            meter: LoadMeter::new(now),
+            survey: Survey::new(now),
             measured: 0,
             have_files_changed: true,
             may_have_obsolete_files: false,
-            is_collecting: false,
             rewrite_through: None,
             blobs_not_before: now,
             retry: RETRY_MIN,
@@ -89,6 +80,9 @@ impl Compactor {
         self.measure(now);
         let is_requested = self.database.compaction_work().requested.running;
         let outcome = if is_requested { self.run_requested() } else { self.run_due(now) };
+        if outcome.is_err() {
+            self.database.inner.compactions.is_collecting.store(false, Ordering::Relaxed);
+        }
         match outcome {
             Err(Obstacle::DamagedBlob(replicas)) => replicas,
             Err(_) | Ok(()) => Vec::new(),
@@ -101,13 +95,9 @@ impl Compactor {
             self.database.measure_blobs();
             (self.have_files_changed, self.may_have_obsolete_files) = (true, true);
         }
-        let (at, before) = self.written;
-        if now - at >= RECONSIDER_EVERY {
-            let bytes = self.database.compaction_work().written_bytes;
-            self.is_quiet =
-                (bytes - before) as f64 / (now - at).as_secs_f64() < QUIET_BYTES_PER_SECOND;
-            self.written = (now, bytes);
-            if self.is_quiet && std::mem::take(&mut self.may_have_obsolete_files) {
+        if self.meter.update(&self.database, now) {
+            if self.meter.load() != Load::Busy && std::mem::take(&mut self.may_have_obsolete_files)
+            {
                 self.database.delete_obsolete_files();
             }
             if (std::mem::take(&mut self.have_files_changed)
@@ -120,13 +110,8 @@ impl Compactor {
     }
 
     fn run_due(&mut self, now: Instant) -> Result<(), Obstacle> {
-        // Which keys were deleted before the start is not known. On a disk that is fuller, there may be no space to
-        // rewrite data of which nothing was deleted.
-        if !self.has_started && self.disk.check(0)? == DiskRoom::Low {
-            self.compact_partitions(&self.all_partitions(), |_| {})?;
-        }
-        self.has_started = true;
         self.follow_deletions(now)?;
+        self.follow_survey(now)?;
         if now < self.blobs_not_before {
             return Ok(());
         }
@@ -135,8 +120,37 @@ impl Compactor {
             tracing::warn!("cannot reclaim the space in blob files: {obstacle}");
             self.blobs_not_before = now + self.retry;
         }
-        self.retry = if collected.is_ok() { RETRY_MIN } else { (self.retry * 2).min(RETRY_MAX) };
+        let cannot_wait =
+            self.database.is_short_of_space() && matches!(collected, Err(Obstacle::InUse));
+        self.retry = if collected.is_ok() || cannot_wait {
+            RETRY_MIN
+        } else {
+            (self.retry * 2).min(RETRY_MAX)
+        };
         collected
+    }
+
+    fn follow_survey(&mut self, now: Instant) -> Result<(), Obstacle> {
+        if self.check_obstacles().is_err() {
+            return Ok(());
+        }
+        let (load, space) = (self.meter.load(), self.database.check_space(&self.disk)?);
+        let Some(finding) = self.survey.step(&self.database, load, space, now) else {
+            return Ok(());
+        };
+        let on_disk = self.database.table_bytes(Family::Data, &finding.range);
+        let needed = finding.live_table_bytes.min(on_disk).min(COMPACTION_BYTES_MAX);
+        if space.available < needed {
+            self.survey.postpone(needed);
+            return Ok(());
+        }
+        if load == Load::Idle {
+            // This also frees the WAL.
+            self.flush(&Family::ALL);
+        }
+        self.database.compact(Family::Data, &finding.range, None);
+        self.database.measure_blobs();
+        Ok(())
     }
 
     fn follow_deletions(&mut self, now: Instant) -> Result<(), Obstacle> {
@@ -213,9 +227,8 @@ impl Compactor {
     /// Ranges that cover the partitions, with the bytes of their table files. A range includes other partitions where
     /// those are small.
     fn slices(&self, partitions: &BTreeSet<PartitionId>) -> Vec<(KeyRange, u64)> {
-        let all = self.database.all_table_bytes(Family::Data);
         let bytes_max = match self.disk.room() {
-            DiskRoom::Enough => SLICE_BYTES_MIN.max(all / SLICES),
+            DiskRoom::Enough => slice_bytes(&self.database),
             // What a slice writes has to fit beside what it reads.
             DiskRoom::Low | DiskRoom::Full => self.disk.reserve() / 4,
         };
@@ -223,11 +236,11 @@ impl Compactor {
         for &partition in partitions {
             let own = keys::partitions_range(partition, partition);
             let bytes = self.bytes_of(partition);
-            if let Some((slice, slice_bytes)) = slices.last_mut() {
+            if let Some((slice, total)) = slices.last_mut() {
                 let gap = KeyRange { from: slice.to.clone(), to: own.from.clone() };
                 let gap = self.database.table_bytes(Family::Data, &gap);
-                if gap <= SLICE_BYTES_MIN && *slice_bytes + gap + bytes <= bytes_max {
-                    (slice.to, *slice_bytes) = (own.to, *slice_bytes + gap + bytes);
+                if gap <= SLICE_BYTES_MIN && *total + gap + bytes <= bytes_max {
+                    (slice.to, *total) = (own.to, *total + gap + bytes);
                     continue;
                 }
             }
@@ -251,17 +264,21 @@ impl Compactor {
             return Ok(());
         }
         let blobs = database.blob_bytes();
-        let (tolerance, bytes_max) = match self.is_quiet || self.disk.room() != DiskRoom::Enough {
-            true => (Tolerance::Tight, u64::MAX),
+        let space = database.check_space(&self.disk)?;
+        let (tolerance, bytes_max) = match self.meter.load() == Load::Busy && space.headroom > 0 {
             // The values in the newer half have had little time to be overwritten.
-            false => (Tolerance::Busy, blobs.total / 2),
+            true => (Tolerance::Busy { headroom: space.headroom }, blobs.total / 2),
+            false => (Tolerance::Tight, u64::MAX),
         };
-        self.is_collecting = blobs.garbage > 0 && {
+        let is_collecting = &database.inner.compactions.is_collecting;
+        let is_due = blobs.garbage > 0 && {
             let tables = database.all_table_bytes(Family::Data);
-            blob_gc::is_due(blobs, tables, tolerance, self.is_collecting)
+            blob_gc::is_due(blobs, tables, tolerance, is_collecting.load(Ordering::Relaxed))
         };
-        if self.is_collecting {
+        is_collecting.store(is_due, Ordering::Relaxed);
+        if is_due {
             self.blob_round(u64::MAX, bytes_max)?;
+            self.survey.note_compacted(&self.database);
         }
         Ok(())
     }
@@ -274,9 +291,11 @@ impl Compactor {
             self.check_obstacles()?;
             self.database.discard_incomplete_blob_files()?;
             let Some(oldest) = self.database.blob_files()?.into_iter().next() else { return Ok(0) };
-            let available = self.disk.space()?.available;
-            let bytes = blob_gc::round(&self.database, through, bytes_max, available)?;
-            if bytes == 0 || self.wait_until_gone(&oldest.path)? {
+            let space = self.database.check_space(&self.disk)?;
+            let bytes = blob_gc::round(&self.database, through, bytes_max, space)?;
+            // If table files still refer to it, waiting for readers would not help.
+            let is_obsolete = !inspect::blob_garbage(&self.database).contains_key(&oldest.number);
+            if bytes == 0 || (is_obsolete && self.wait_until_gone(&oldest.path)?) {
                 return Ok(bytes);
             }
         }

@@ -1,14 +1,20 @@
-//! Compactions that RocksDB does not start by itself: after deletions, for garbage in blob files, and on request.
+//! Compactions that RocksDB does not start by itself: for garbage in the data, the blob files and the Raft logs, and on
+//! request.
 //!
-//! RocksDB compacts when levels grow. A tombstone is small whatever it hides, and a node that is idle or full takes
-//! no writes, so without these the space of deleted values would not come back.
+//! RocksDB compacts when levels grow. A tombstone or a new value can be small whatever it hides, and a node that is idle
+//! or full takes no writes. So `survey` and `log` compare the files with what is live, whatever made the garbage.
+//! `deletions` only reacts sooner, because tombstones also slow listings down.
 
 mod blob_gc;
 mod compactor;
+mod conditions;
 mod deletions;
+mod inspect;
+mod log;
 mod rate;
+mod survey;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
@@ -18,13 +24,19 @@ use rocksdb::{AsColumnFamilyRef, AsRawPtr, BottommostLevelCompaction};
 
 use super::database::Database;
 use super::keys::{Family, KeyRange};
+use super::options::BLOB_BYTES_MIN;
 use deletions::Deletions;
 
 pub use compactor::Compactor;
+pub use log::LogCompactor;
 pub(crate) use rate::WriteRate;
 
 /// With so many files in level 0, compactions are behind and are not paced.
 const LEVEL0_BEHIND: u64 = 8;
+/// A compaction of much data runs in about so many slices, each of at least [`SLICE_BYTES_MIN`]. Each slice begins with
+/// a flush and a compaction of level 0.
+const SLICES: u64 = 16;
+const SLICE_BYTES_MIN: u64 = 128 << 20;
 
 /// How far the last compaction that an operator requested has come.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,17 +60,31 @@ pub struct CompactionProgress {
 pub(super) struct Shared {
     work: Mutex<Work>,
     is_stopping: AtomicBool,
+    is_short: AtomicBool,
+    /// The last measurement of the free space above the reserve.
+    headroom: AtomicU64,
+    /// Whether rounds of blob garbage collection are in progress.
+    is_collecting: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 struct Work {
     uncompacted: Deletions,
     unflushed: Deletions,
-    /// Bytes of records written since the store was opened.
-    written_bytes: u64,
+    written: Written,
     /// Blob files hold garbage of which RocksDB has no record.
     has_hidden_garbage: bool,
     requested: CompactionProgress,
+}
+
+/// What has been written to `data` since the store was opened.
+#[derive(Clone, Copy, Debug, Default)]
+struct Written {
+    /// Puts and deletions.
+    rows: u64,
+    bytes: u64,
+    /// Bytes of the records that go to blob files.
+    large_bytes: u64,
 }
 
 impl Database {
@@ -79,7 +105,8 @@ impl Database {
     /// Limits the compactions that reclaim space to so many bytes per second; to be called several times a second.
     /// Returns the bytes that they have written at a limit since the last call.
     ///
-    /// The limit does not apply during a flush, while level 0 is behind, or to a compaction that an operator requested.
+    /// The limit does not apply during a flush, while level 0 is behind or the disk is short of space, to the Raft logs,
+    /// or to a compaction that an operator requested.
     pub fn pace_reclaiming(&self, bytes_per_second: Option<u64>) -> u64 {
         let is_urgent = |family| {
             self.property(family, "rocksdb.num-immutable-mem-table") > 0
@@ -87,7 +114,10 @@ impl Database {
         };
         let may_wait = |_: &u64| {
             let is_requested = self.compaction_work().requested.running;
-            !is_requested && !self.is_stopping() && !Family::ALL.into_iter().any(is_urgent)
+            !is_requested
+                && !self.is_stopping()
+                && !self.is_short_of_space()
+                && !Family::ALL.into_iter().any(is_urgent)
         };
         self.inner.write_rate.set_pace(bytes_per_second.filter(may_wait))
     }
@@ -101,17 +131,23 @@ impl Database {
         unsafe { ffi::rocksdb_disable_manual_compaction(self.inner.db.as_raw_ptr()) }
     }
 
-    /// Notes the deletions of clients' keys in a batch that was written.
+    /// Counts the rows of a batch that was written, and notes the deletions of clients' keys.
     pub(super) fn note_written(&self, batch: &WriteBatch) {
         let (mut work, mut deleted) = (self.compaction_work(), 0);
         for op in &batch.ops {
             match op {
-                WriteOp::PutRecord { record, .. } => work.written_bytes += record.len() as u64,
-                WriteOp::DeleteRecord { partition, generation, .. }
-                    if *generation == generation.installation() =>
-                {
-                    work.uncompacted.partitions.insert(*partition);
-                    deleted += 1;
+                WriteOp::PutRecord { record, .. } => {
+                    let bytes = record.len() as u64;
+                    work.written.rows += 1;
+                    work.written.bytes += bytes;
+                    work.written.large_bytes += if bytes >= BLOB_BYTES_MIN { bytes } else { 0 };
+                }
+                WriteOp::DeleteRecord { partition, generation, .. } => {
+                    work.written.rows += 1;
+                    if *generation == generation.installation() {
+                        work.uncompacted.partitions.insert(*partition);
+                        deleted += 1;
+                    }
                 }
                 _ => {}
             }
@@ -121,6 +157,11 @@ impl Database {
             work.uncompacted.note(deleted, now);
             work.unflushed.note(deleted, now);
         }
+    }
+
+    /// Counts a range deletion in `data`.
+    pub(super) fn note_range_deleted(&self) {
+        self.compaction_work().written.rows += 1;
     }
 
     /// Has all blob files rewritten: table files that referred to them were removed without a compaction.
@@ -135,7 +176,7 @@ impl Database {
         /// `BlobGarbageCollectionPolicy::kForce`.
         const FORCE: i32 = 0;
         let KeyRange { from, to } = range;
-        let _reclaiming = self.inner.write_rate.reclaiming();
+        let _reclaiming = self.inner.write_rate.reclaiming(family == Family::Log);
         // SAFETY: the options live from here to the end of the block. The store and its column family are open
         // while `self` lives, and each key is passed with its length.
         unsafe {
@@ -171,6 +212,10 @@ impl Database {
         }
     }
 
+    fn written(&self) -> Written {
+        self.compaction_work().written
+    }
+
     fn is_stopping(&self) -> bool {
         self.inner.compactions.is_stopping.load(Ordering::Relaxed)
     }
@@ -178,6 +223,11 @@ impl Database {
     fn compaction_work(&self) -> MutexGuard<'_, Work> {
         self.inner.compactions.work.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Bytes of table files in a slice.
+fn slice_bytes(database: &Database) -> u64 {
+    SLICE_BYTES_MIN.max(database.all_table_bytes(Family::Data) / SLICES)
 }
 
 /// Why a compaction cannot run or go on.

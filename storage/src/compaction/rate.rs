@@ -36,8 +36,9 @@ struct State {
     ceiling: u64,
     /// The limit for reclaiming, if it has one.
     pace: Option<u64>,
-    /// How many compactions are reclaiming space.
+    /// How many compactions are reclaiming space, and how many of those must not be paced.
     running: usize,
+    urgent: usize,
     /// The limiter's count at the last change, and the bytes that were paced since they were last taken.
     counted: u64,
     paced: u64,
@@ -47,7 +48,10 @@ struct State {
 unsafe impl Send for State {}
 
 /// A compaction that reclaims space, while it runs.
-pub(super) struct Reclaiming<'a>(&'a WriteRate);
+pub(super) struct Reclaiming<'a> {
+    rate: &'a WriteRate,
+    is_urgent: bool,
+}
 
 impl WriteRate {
     /// A rate of at most so many bytes per second; 0 means no limit.
@@ -58,7 +62,15 @@ impl WriteRate {
         // SAFETY: the arguments are positive, and `drop` destroys the result.
         let limiter =
             unsafe { ffi::rocksdb_ratelimiter_create(ceiling as i64, period as i64, FAIRNESS) };
-        Self(Mutex::new(State { limiter, ceiling, pace: None, running: 0, counted: 0, paced: 0 }))
+        Self(Mutex::new(State {
+            limiter,
+            ceiling,
+            pace: None,
+            running: 0,
+            urgent: 0,
+            counted: 0,
+            paced: 0,
+        }))
     }
 
     /// Makes a store that is opened with these options follow the rate.
@@ -74,9 +86,17 @@ impl WriteRate {
         std::mem::take(&mut state.paced)
     }
 
-    pub(super) fn reclaiming(&self) -> Reclaiming<'_> {
-        self.state().change(|state| state.running += 1);
-        Reclaiming(self)
+    /// An urgent compaction suspends the limit for reclaiming.
+    pub(super) fn reclaiming(&self, is_urgent: bool) -> Reclaiming<'_> {
+        self.state().change(|state| {
+            state.running += 1;
+            state.urgent += usize::from(is_urgent);
+        });
+        Reclaiming { rate: self, is_urgent }
+    }
+
+    pub(super) fn is_reclaiming(&self) -> bool {
+        self.state().running > 0
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -86,7 +106,7 @@ impl WriteRate {
 
 impl State {
     fn current_pace(&self) -> Option<u64> {
-        self.pace.filter(|_| self.running > 0)
+        self.pace.filter(|_| self.running > 0 && self.urgent == 0)
     }
 
     fn change(&mut self, change: impl FnOnce(&mut Self)) {
@@ -113,6 +133,9 @@ impl Drop for State {
 
 impl Drop for Reclaiming<'_> {
     fn drop(&mut self) {
-        self.0.state().change(|state| state.running -= 1);
+        self.rate.state().change(|state| {
+            state.running -= 1;
+            state.urgent -= usize::from(self.is_urgent);
+        });
     }
 }

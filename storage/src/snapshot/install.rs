@@ -18,6 +18,11 @@ use super::chunk::{CHECKSUM_BYTES, ChunkDamage, KeyAndRecord, Section, Total, Ve
 use super::ingest::{Ingestion, ingest, refuse_used_generation};
 use super::partial::{self, FileNote, Header, PartialCopy};
 
+/// Chunks are kept uncompressed until their file is complete, so a file ends after so many bytes of them.
+const TAIL_BYTES_MAX: u64 = 32 << 20;
+/// A chunk of this size ends its file, because the file's writer keeps buffers as large as its largest record.
+const LARGE_CHUNK_BYTES: usize = 4 << 20;
+
 /// Why a snapshot, or a chunk of it, was not taken.
 #[derive(Debug, Error)]
 pub enum InstallError {
@@ -185,6 +190,13 @@ impl SnapshotInstaller {
         self.total.bytes
     }
 
+    /// Bytes of the table files that those chunks have become.
+    #[must_use]
+    pub fn bytes_on_disk(&self) -> u64 {
+        let complete: u64 = self.partial.files.iter().map(|file| file.bytes).sum();
+        complete + self.writer.as_ref().map_or(0, |writer| writer.file_size())
+    }
+
     /// Verifies the next chunk and takes its records.
     ///
     /// # Errors
@@ -281,7 +293,10 @@ impl SnapshotInstaller {
         let settings = self.database.settings();
         let (bytes_max, loss_max) = (settings.install_file_bytes, settings.install_loss_max);
         let is_slow = !self.keeps_tail && self.saved_at.elapsed() >= loss_max;
-        let is_due = |writer: &mut SstFileWriter<'_>| is_slow || writer.file_size() >= bytes_max;
+        let is_large = chunk_bytes >= LARGE_CHUNK_BYTES
+            || (self.keeps_tail && self.chunk_bytes >= TAIL_BYTES_MAX);
+        let is_due =
+            |writer: &mut SstFileWriter<'_>| is_slow || is_large || writer.file_size() >= bytes_max;
         if !records.is_empty() && self.writer.as_mut().is_some_and(is_due) {
             self.finish_file()?;
             self.keeps_tail |= is_slow;

@@ -1,6 +1,6 @@
 //! The snapshots that this node offers, and the reads of their chunks.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{HashMap, VecDeque};
 use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -21,6 +21,8 @@ use super::chunk::{ChunkWriter, Section, Total, checksum_of};
 
 /// Requests can overtake each other by so many chunks. The chunks in between are read too, and kept until they are requested.
 const AHEAD_MAX: usize = 4;
+/// Bytes of such chunks for all snapshots together. A chunk that does not fit is read again.
+const AHEAD_BYTES_MAX: usize = 4 << 20;
 /// IDs that one sync reserves.
 const IDS_RESERVED: u64 = 1024;
 
@@ -75,7 +77,12 @@ pub struct Snapshots {
     database: Database,
     open: Arc<Mutex<HashMap<SnapshotId, Arc<Mutex<Source>>>>>,
     reserved: Arc<Mutex<Range<u64>>>,
+    ahead: Arc<ReadAhead>,
 }
+
+/// Chunks that were read before they were requested, the oldest first.
+#[derive(Debug, Default)]
+struct ReadAhead(Mutex<VecDeque<(SnapshotId, usize, Bytes)>>);
 
 /// One snapshot.
 #[derive(Debug)]
@@ -88,8 +95,6 @@ struct Source {
     is_streamed: bool,
     /// Where each chunk starts, up to the first one that has never been read.
     starts: Vec<Start>,
-    /// Chunks that were read before they were requested.
-    ahead: BTreeMap<usize, Bytes>,
 }
 
 #[derive(Clone, Debug)]
@@ -103,7 +108,7 @@ impl Snapshots {
     /// No snapshot is on offer yet. A store has one of these, or IDs would be wasted.
     #[must_use]
     pub fn new(database: Database) -> Self {
-        Self { database, open: Arc::default(), reserved: Arc::default() }
+        Self { database, open: Arc::default(), reserved: Arc::default(), ahead: Arc::default() }
     }
 
     /// Offers a partition's current state as a streamed snapshot. Reads no record.
@@ -155,7 +160,7 @@ impl Snapshots {
     /// [`ChunkError`].
     pub fn chunk(&self, id: SnapshotId, number: u32) -> Result<PlacedChunk, ChunkError> {
         let source = lock(&self.open).get(&id).cloned().ok_or(ChunkError::NoSnapshot(id))?;
-        lock(&source).chunk(number)
+        lock(&source).chunk(number, &self.ahead)
     }
 
     /// Drops a snapshot, if it is on offer.
@@ -163,6 +168,7 @@ impl Snapshots {
         let source = lock(&self.open).remove(&id);
         // After the lock, because RocksDB takes its own.
         drop(source);
+        lock(&self.ahead.0).retain(|(of, ..)| *of != id);
     }
 
     fn source(
@@ -183,7 +189,6 @@ impl Snapshots {
             chunk_bytes: self.database.settings().snapshot_chunk_bytes,
             is_streamed,
             starts: vec![Start { section: Section::Records, key: None }],
-            ahead: BTreeMap::new(),
         };
         let manifest = SnapshotManifest {
             id,
@@ -222,8 +227,29 @@ impl Snapshots {
     }
 }
 
+impl ReadAhead {
+    fn keep(&self, id: SnapshotId, index: usize, chunk: Bytes) {
+        // Each chunk is allocated at its full size, so the count matters too.
+        let is_full = |chunks: &VecDeque<(SnapshotId, usize, Bytes)>| {
+            chunks.len() > AHEAD_MAX
+                || chunks.iter().map(|(.., chunk)| chunk.len()).sum::<usize>() > AHEAD_BYTES_MAX
+        };
+        let mut chunks = lock(&self.0);
+        chunks.push_back((id, index, chunk));
+        while is_full(&chunks) {
+            chunks.pop_front();
+        }
+    }
+
+    fn take(&self, id: SnapshotId, index: usize) -> Option<Bytes> {
+        let mut chunks = lock(&self.0);
+        let position = chunks.iter().position(|it| it.0 == id && it.1 == index)?;
+        chunks.remove(position).map(|(.., chunk)| chunk)
+    }
+}
+
 impl Source {
-    fn chunk(&mut self, number: u32) -> Result<PlacedChunk, ChunkError> {
+    fn chunk(&mut self, number: u32, ahead: &ReadAhead) -> Result<PlacedChunk, ChunkError> {
         let (id, index) = (self.id, number as usize);
         if index >= self.starts.len() + AHEAD_MAX {
             return Err(ChunkError::NoChunk { id, number });
@@ -231,10 +257,7 @@ impl Source {
         while self.starts.len() <= index && self.next_section() != Section::End {
             let before = self.starts.len() - 1;
             let chunk = self.read(before)?;
-            self.ahead.insert(before, chunk);
-            if self.ahead.len() > AHEAD_MAX {
-                self.ahead.pop_first();
-            }
+            ahead.keep(id, before, chunk);
         }
         if self.starts.get(index).is_none_or(|start| start.section == Section::End) {
             // A receiver requests a few chunks before it sees that the stream has ended.
@@ -242,7 +265,7 @@ impl Source {
                 PlacedChunk { bytes: ChunkWriter::new(id, number, 0).finish(), last: true };
             return self.is_streamed.then_some(beyond).ok_or(ChunkError::NoChunk { id, number });
         }
-        let bytes = match self.ahead.remove(&index) {
+        let bytes = match ahead.take(id, index) {
             Some(bytes) => bytes,
             None => self.read(index)?,
         };

@@ -1,6 +1,10 @@
 //! Counts of keys and bytes.
 
-use kvcore::{Generation, Version};
+use std::time::{Duration, Instant};
+
+use kvcore::storage::WriteOp;
+use kvcore::{Generation, GroupId, Level, Version};
+use placement::PartitionId;
 
 use super::support::*;
 use crate::{CountedReplica, ReplicaSize};
@@ -37,4 +41,85 @@ fn a_replica_that_takes_too_long_to_count_is_estimated_from_its_first_part() {
     let estimates = [(); 5].map(|()| size(&fixture, 1, 2 * u64::from(KEYS)).keys);
     let estimate = estimates[4];
     assert!(estimate.abs_diff(KEYS.into()) < u64::from(KEYS) / 5, "{estimate}");
+}
+
+const MIB: u64 = 1 << 20;
+
+/// Waits until the live bytes of the partitions from 0 on pass a check: a busy machine may give a count no time.
+fn await_live(fixture: &Fixture, versions: &[u64], check: impl Fn(&[u64]) -> bool) {
+    let replica = |(number, version): (u32, &u64)| CountedReplica {
+        partition: PartitionId::new(number),
+        generation: Generation(1),
+        version: Version(*version),
+    };
+    let replicas: Vec<_> = (0_u32..).zip(versions).map(replica).collect();
+    let deadline = Instant::now() + Duration::from_secs(30);
+    loop {
+        let sizes = fixture.database.replica_sizes(&replicas);
+        let live: Vec<u64> = sizes.iter().map(|size| size.live_bytes).collect();
+        if check(&live) {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{sizes:?}");
+        std::thread::yield_now();
+    }
+}
+
+fn put_in(partition: u32, key: u32, value: &[u8]) -> WriteOp {
+    WriteOp::PutRecord {
+        partition: PartitionId::new(partition),
+        generation: Generation(1),
+        key: key.to_be_bytes().to_vec().into(),
+        record: record(1, value),
+    }
+}
+
+/// A store with blob files, and with replicas of the partitions 0 and 1.
+fn with_blob_files() -> Fixture {
+    let mut fixture = Fixture::new();
+    for group in [0, 1].map(|it| GroupId::of_partition(PartitionId::new(it))) {
+        fixture.write(vec![
+            WriteOp::Replica { group, record: replica_record(1) },
+            WriteOp::Progress { group, progress: progress(10) },
+        ]);
+    }
+    fixture.database.raise_level(Level::NEWEST).unwrap();
+    fixture.database.follow_level();
+    fixture
+}
+
+#[test]
+fn live_bytes_are_compressed_before_and_after_a_flush() {
+    let mut fixture = with_blob_files();
+    // A tenth of each value is random.
+    let value = |key: u32, length: usize| {
+        [varied_bytes(key.into(), length / 10), vec![0; length / 10 * 9]].concat()
+    };
+    fixture.write((0..4000).map(|key| put_in(0, key, &value(key, 1000))).collect());
+    fixture.write((0..40).map(|key| put_in(1, key, &value(key, 100_000))).collect());
+    let is_right = |live: &[u64]| live.iter().all(|it| (350_000..700_000).contains(it));
+    await_live(&fixture, &[4000, 40], is_right);
+    fixture.flush();
+    await_live(&fixture.reopen().0, &[4000, 40], is_right);
+}
+
+#[test]
+fn large_values_count_for_their_own_partition_after_a_start_until_they_are_overwritten() {
+    let mut fixture = with_blob_files();
+    for partition in 0..2 {
+        let small = |key: u32| put_in(partition, key, &varied_bytes(key.into(), 100));
+        fixture.write((1000..3000).map(small).collect());
+    }
+    for key in 0..64_u32 {
+        fixture.write(vec![put_in(1, key, &varied_bytes(key.into(), 128 << 10))]);
+    }
+    fixture.flush();
+    assert!(fixture.database.has_blobs());
+    let mut fixture = fixture.reopen().0;
+    await_live(&fixture, &[2000, 2064], |live| {
+        live[0] < MIB && (7 * MIB..9 * MIB).contains(&live[1])
+    });
+    // No compaction has seen the garbage.
+    fixture.write((0..64).map(|key| put_in(1, key, b"small")).collect());
+    await_live(&fixture, &[2000, 2128], |live| live[0] < MIB && live[1] < MIB);
 }

@@ -5,6 +5,7 @@ mod cold;
 mod compaction;
 mod copies;
 mod damage;
+mod garbage;
 mod identity;
 mod layout;
 mod manifest;

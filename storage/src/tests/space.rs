@@ -37,19 +37,26 @@ fn filled(fixture: &mut Fixture, generation: u64) {
 }
 
 #[test]
-fn obsolete_files_are_renamed_and_then_deleted() {
+fn obsolete_files_are_renamed_and_then_deleted_and_rocksdb_forgets_them() {
     let mut fixture = Fixture::with_replica(1);
-    let waiting = |fixture: &Fixture| files(fixture.directory.path(), "trash");
-    let mut seen = Vec::new();
-    for _ in 0..4 {
+    let give_up = Instant::now() + PATIENCE;
+    let mut was_renamed = false;
+    while !was_renamed {
         filled(&mut fixture, 1);
         fixture.flush();
-        seen.extend(waiting(&fixture));
+        loop {
+            assert!(Instant::now() < give_up, "nothing waited to be deleted");
+            let is_obsolete_log_gone = files(fixture.directory.path(), "log").len() == 1;
+            was_renamed = !files(fixture.directory.path(), "trash").is_empty();
+            if was_renamed || is_obsolete_log_gone {
+                break;
+            }
+            std::thread::yield_now();
+        }
     }
-    assert!(!seen.is_empty(), "nothing waited to be deleted");
-    let give_up = Instant::now() + PATIENCE;
-    while waiting(&fixture).iter().any(|file| seen.contains(file)) {
-        assert!(Instant::now() < give_up, "{:?} are left", waiting(&fixture));
+    let trash = &fixture.database.inner.trash;
+    while trash.backlog() > 0 || !files(fixture.directory.path(), "trash").is_empty() {
+        assert!(Instant::now() < give_up, "{} bytes are left", trash.backlog());
         std::thread::sleep(Duration::from_millis(20));
     }
     let key = bytes::Bytes::copy_from_slice(&7_u32.to_be_bytes());

@@ -4,11 +4,11 @@
 //! having applied it, must have the same state (I5). The oracle applies the entries itself as well,
 //! so that a snapshot or a restart that changed the state is found at the next look.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvcore::cluster::{self, ClusterCommand, ClusterState};
+use kvcore::cluster::{self, ClusterCommand, ClusterState, CommandId};
 use kvcore::configuration::Configuration;
 use kvcore::partition::{
     Command, Digest, EntryPayload, PartitionState, Record, RecordMap, Settled, WriteOutcome,
@@ -72,6 +72,8 @@ struct Group {
     cluster: Option<Arc<ClusterState>>,
     /// The states between the commands of the last entry, the one before it first.
     steps: Vec<Arc<ClusterState>>,
+    /// The IDs of the commands that were applied.
+    commands: BTreeSet<CommandId>,
 }
 
 /// The reference.
@@ -241,8 +243,12 @@ impl Oracle {
                     codec::decode(&entry.data).map_err(malformed)?;
                 known.steps = vec![Arc::clone(state)];
                 for command in commands {
+                    let duplicate = command.id().filter(|id| !known.commands.insert(*id));
                     let next = Arc::make_mut(state);
                     let _ = cluster::apply(next, Revision(entry.index), command);
+                    if let Some(id) = duplicate.filter(|_| known.steps.last() != Some(&*state)) {
+                        return Err(Violation::new("orders", format!("{id:?} was applied twice")));
+                    }
                     known.steps.push(Arc::clone(state));
                 }
             }

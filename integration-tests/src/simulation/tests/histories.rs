@@ -1,8 +1,9 @@
 //! Clones, old disks and recoveries anywhere: by seed, and as scripted scenarios.
 
-use kvcore::cluster::ClusterCommand;
-use kvcore::identity::Fence;
-use kvcore::{Faults, GroupId};
+use kvcore::cluster::{ClusterCommand, ClusterState};
+use kvcore::identity::{Decisions, Fence};
+use kvcore::{Faults, GroupId, ReplicaId};
+use placement::PartitionId;
 
 use super::seeds::{run_all, seeds};
 use crate::simulation::copied_disks::{self, Operator, run, setup};
@@ -159,8 +160,11 @@ fn a_recovery_on_a_copy_is_ignored_when_another_node_passes_it_on() -> Result<()
 
 /// The other nodes are cloned while n5 is replacing n4, and the originals finish that plan. The clones cancel it, and
 /// restart a few times, so their terms are later. They run for `longer` besides. Then the clone of n2 is recovered
-/// alone, and n5, which has the writes of the originals, receives its view.
-fn recover_a_fork_with_later_terms(longer: u64) -> Result<Operator, Violation> {
+/// alone, and n5, which has the writes of the originals, receives its view. Before n5 starts, its operator may `decide`.
+fn recover_a_fork_with_later_terms(
+    longer: u64,
+    decide: impl FnOnce(&mut Decisions, &ClusterState),
+) -> Result<Operator, Violation> {
     let mut operator = Operator::new(copied_disks::setup(7));
     operator.work(5 * SECONDS)?;
     operator.world.setup.profile.chunk = 30 * SECONDS..31 * SECONDS;
@@ -184,8 +188,9 @@ fn recover_a_fork_with_later_terms(longer: u64) -> Result<Operator, Violation> {
     }
     operator.switch_on(clones[2])?;
     operator.recover_at(clones[2])?;
-    operator.switch_on(5)?;
     let recovered = operator.world.view_of(clones[2]).expect("it runs");
+    decide(&mut operator.world.nodes[5].disk.notes.decisions, &recovered);
+    operator.switch_on(5)?;
     operator.world.tell(5, kvcore::Event::AdoptView(recovered));
     operator.work(40 * SECONDS)?;
     Ok(operator)
@@ -193,7 +198,7 @@ fn recover_a_fork_with_later_terms(longer: u64) -> Result<Operator, Violation> {
 
 #[test]
 fn a_later_term_does_not_make_up_for_a_shorter_log_in_a_recovery() -> Result<(), Violation> {
-    let operator = recover_a_fork_with_later_terms(0)?;
+    let operator = recover_a_fork_with_later_terms(0, |_, _| ())?;
     let fence = &operator.world.nodes[5].disk.notes.fence;
     assert!(
         matches!(fence, Some(Fence::LeftOut { partitions, .. }) if partitions.len() == 2),
@@ -202,18 +207,35 @@ fn a_later_term_does_not_make_up_for_a_shorter_log_in_a_recovery() -> Result<(),
     Ok(())
 }
 
+/// The number of replicas that n5 has set aside.
+fn set_aside(operator: &Operator) -> usize {
+    let replicas = operator.world.founding.groups().filter_map(|it| operator.world.summary(5, it));
+    replicas.filter(|it| it.is_set_aside).count()
+}
+
 #[test]
 fn a_recovery_from_a_longer_fork_sets_replicas_aside_until_they_are_replaced()
 -> Result<(), Violation> {
-    let mut operator = recover_a_fork_with_later_terms(200 * SECONDS)?;
-    let set_aside = |operator: &Operator| {
-        let replicas =
-            operator.world.founding.groups().filter_map(|it| operator.world.summary(5, it));
-        replicas.filter(|it| it.is_set_aside).count()
-    };
+    let mut operator = recover_a_fork_with_later_terms(200 * SECONDS, |_, _| ())?;
     assert_eq!(set_aside(&operator), 2, "{}", operator.world.picture());
     operator.decide(5)?;
     operator.work(20 * SECONDS)?;
     assert_eq!(set_aside(&operator), 0, "{}", operator.world.picture());
+    Ok(())
+}
+
+#[test]
+fn an_accepted_recovery_exempts_no_other_replica_from_the_log_comparison() -> Result<(), Violation>
+{
+    let operator = recover_a_fork_with_later_terms(200 * SECONDS, |decisions, recovered| {
+        assert!(recovered.recoveries.len() >= 2, "group 0 first, then the partitions");
+        // The operator gave up another replica for each recovery. The first decision is from below level 14.
+        for (position, recovery) in recovered.recoveries.iter().enumerate() {
+            let replicas = if position == 0 { Vec::new() } else { vec![ReplicaId(u64::MAX)] };
+            let (recovery, partitions) = (recovery.name(), vec![PartitionId::new(0)]);
+            assert!(decisions.discard(&Fence::LeftOut { recovery, partitions, replicas }));
+        }
+    })?;
+    assert_eq!(set_aside(&operator), 2, "{}", operator.world.picture());
     Ok(())
 }

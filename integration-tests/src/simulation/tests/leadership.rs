@@ -56,6 +56,14 @@ fn a_paused_leader_serves_nothing_old_when_it_goes_on() {
 
 #[test]
 fn a_leader_that_reaches_clients_but_no_followers_acknowledges_nothing() {
+    // Its entry was overwritten: that is known once the other leader's entry is applied.
+    assert_eq!(write_to_an_isolated_leader(0), Reply::Refused(Refusal::Overwritten));
+    // Without a leader, it cannot know, and does not keep the client waiting.
+    assert_eq!(write_to_an_isolated_leader(2 * SECONDS), Reply::Unknown);
+}
+
+/// The response to a write whose leader stays isolated for so long after another has taken over.
+fn write_to_an_isolated_leader(isolated_for: u64) -> Reply {
     let mut stage = Stage::of(3, 0);
     let leader = stage.leader();
     stage.isolate(leader);
@@ -67,17 +75,16 @@ fn a_leader_that_reaches_clients_but_no_followers_acknowledges_nothing() {
     });
     let next = stage.leader();
     let version = stage.write(next, "k", "kept");
-    stage.run(2 * SECONDS);
+    stage.run(isolated_for);
     assert!(!stage.holds_lease(leader), "it cannot hold a lease without followers");
     assert!(matches!(stage.answer(read), None | Some(Reply::NotLeader(_))));
-    assert_eq!(stage.answer(write), None, "nothing is known of it yet");
     stage.world.network.mend();
-    // Its entry was overwritten: that is known once the other leader's entry is applied.
-    assert_eq!(stage.await_answer(write), Reply::Refused(Refusal::Overwritten));
+    let reply = stage.await_answer(write);
     stage.until("the old leader to follow", |world| {
         stored(world, leader, "k").is_some_and(|record| record.version == version)
     });
     stage.ends_well();
+    reply
 }
 
 #[test]

@@ -3,10 +3,12 @@
 use raft::eraftpb::Entry;
 
 use super::Replica;
+use crate::group::log::release_capacity;
 use crate::group::machine::Machine;
 use crate::group::prefetch;
 use crate::group::turn::Turn;
 use crate::ids::{LogIndex, ReplicaId, Term};
+use crate::message::LARGE_APPEND_BYTES;
 use crate::storage::{Store, StoreError, WriteOp};
 use crate::time::Time;
 
@@ -35,7 +37,7 @@ impl<R> Replica<R> {
         }
         self.apply(turn, disk)?;
         self.raft.advance_applied();
-        self.proposer.propose_waiting(&mut self.raft, &self.leadership, &self.transfers, turn);
+        self.proposer.propose_waiting(&mut self.raft, &self.leadership, &mut self.transfers, turn);
         if !self.raft.is_leader() {
             self.reads.refuse(&self.raft, turn);
         }
@@ -50,7 +52,6 @@ impl<R> Replica<R> {
             self.reads.start_round(&mut self.raft, turn);
         }
         self.reads.release(&self.raft, turn);
-        self.fetches.start_wanted(&self.raft, turn);
         self.offers.build_wanted(&mut self.raft, &self.machine, turn);
         Ok((!self.machine.committed.is_empty() && !self.machine.is_parked())
             || self.verifier.is_at_boundary())
@@ -101,9 +102,14 @@ impl<R> Replica<R> {
         self.hold(number, must_sync, after_persist, turn);
 
         // 4. What is committed is applied, exactly once, in the same batch as its index.
+        let committed_bytes: usize = committed.iter().map(|entry| entry.data.len()).sum();
         self.machine.committed.extend(committed);
         self.apply(turn, disk)?;
         self.raft.advance_applied();
+        if committed_bytes > LARGE_APPEND_BYTES && self.raft.is_leader() && !self.ended {
+            // Followers hold entries in memory until they learn of the commit, otherwise from the next heartbeat.
+            self.raft.raw.raft.bcast_append();
+        }
 
         // 5. Rounds that a quorum has confirmed grant the lease and release reads.
         if role_changed {
@@ -175,22 +181,25 @@ impl<R> Replica<R> {
         }
         self.verifier.ask_for_digest(&self.raft, turn);
         self.raft.show_clock(turn);
-        let cache = turn.settings.log_cache_bytes as u64;
         let unneeded = LogIndex(self.raft.had_by_all().get().saturating_sub(ENTRIES_KEPT));
-        self.raft.raw.mut_store().trim(cache, unneeded);
+        self.raft.raw.mut_store().trim(turn.log_cache_bytes, unneeded);
+        release_capacity(&mut self.machine.committed);
     }
 
-    /// Tells readers what the batch just written made visible.
-    pub fn show_applied(&mut self) {
+    /// Tells readers what the batch just written made visible. Returns whether to notify a watch.
+    pub fn show_applied(&mut self) -> bool {
         if self.raft.is_damaged() || self.raft.is_set_aside() {
             // Readers take a replica that has applied nothing for one that is not there.
             self.raft.gate.close();
-            return;
+            return false;
         }
         let log = self.raft.log();
+        let has_news = log.progress.state.events.are_kept()
+            && self.raft.gate.applied() != log.progress.applied.index;
         self.raft.gate.note_applied(log.progress.applied.index, log.record.generation);
         self.raft.gate.note_learner(log.record.configuration.learners.contains(&self.raft.id));
         self.raft.gate.note_applied_clock(&log.progress.state);
         self.freshness.show_complete(&self.raft);
+        has_news && self.raft.gate.take_watcher()
     }
 }

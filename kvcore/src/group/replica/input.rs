@@ -12,7 +12,7 @@ use crate::group::snapshot::Offered;
 use crate::group::turn::Turn;
 use crate::group::{plausible, throttle};
 use crate::ids::{Generation, GroupId, ReplicaId};
-use crate::message::CopyFailure;
+use crate::message::{CopyFailure, drop_entries};
 use crate::outline::Outline;
 
 impl<R> Replica<R> {
@@ -50,12 +50,8 @@ impl<R> Replica<R> {
             && !message.entries.is_empty()
             && throttle::refuses_entries(&self.raft, turn)
         {
-            // As if they had been lost: the leader sends them again, and this replica catches up later.
-            // One that lacks what comes before them still says so, and a new leader's first entry, which is empty,
-            // is taken: without it there would be no reads either.
-            let empty = message.entries.iter().take_while(|entry| entry.data.is_empty()).count();
-            message.entries.truncate(empty);
-            message.commit = message.commit.min(message.index + empty as u64);
+            // The leader sends them again, and this replica catches up later.
+            drop_entries(&mut message);
         }
         let is_wanted = self.freshness.awaits_entries();
         self.deferral.defer(&self.raft, &mut message, (contents, is_wanted), turn.now);

@@ -20,7 +20,6 @@ pub(crate) use self::sleep::Contact;
 use super::change::Changes;
 use super::deferral::Deferral;
 use super::expiry::Expiry;
-use super::fetch::LogFetches;
 use super::freshness::Freshness;
 use super::leadership::Leadership;
 use super::machine::{Machine, StateMachine};
@@ -59,7 +58,8 @@ pub(crate) struct Replica<R> {
     pub changes: Changes,
     pub verifier: Verifier,
     pub prefix: Prefix,
-    pub fetches: LogFetches,
+    /// What the host has last counted of [`RaftGroup::backlog_bytes`].
+    pub counted_backlog: u64,
     /// The leader that the shell was last told of, if it was told.
     pub reported_leader: Option<Option<NodeId>>,
     deferral: Deferral,
@@ -110,7 +110,7 @@ impl<R> Replica<R> {
             changes: Changes::default(),
             verifier: Verifier::default(),
             prefix: Prefix::default(),
-            fetches: LogFetches::default(),
+            counted_backlog: 0,
             reported_leader: None,
             deferral: Deferral::new(last),
             held: VecDeque::new(),

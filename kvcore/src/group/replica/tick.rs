@@ -28,6 +28,7 @@ impl<R> Replica<R> {
     /// One tick of raft-rs's clock.
     pub fn tick(&mut self, turn: &mut Turn<'_, R>) {
         self.is_stirred |= self.catch_up_on_syncs(turn);
+        self.proposer.proposals.expire(&self.raft, turn);
         // An election does not time out while this replica's own vote waits for the disk.
         if self.raft.is_set_aside() || (self.vote_sync.is_some() && !self.raft.is_leader()) {
             return;
@@ -66,7 +67,7 @@ impl<R> Replica<R> {
         let wanted = self.transfers.files_wanted(turn.now, turn.settings.copy_keep);
         self.offers.tick(&mut self.raft, &wanted, turn);
         self.verifier.tick(&self.raft, turn);
-        self.proposer.propose_truncation(&self.raft, &self.transfers, turn);
+        self.proposer.propose_truncation(&self.raft, &mut self.transfers, turn);
         self.proposer.propose_time(&self.raft, turn);
         self.retention.tick(&self.raft, &mut self.proposer, turn);
         self.raft.show_clock(turn);

@@ -57,6 +57,10 @@ struct Transfer {
     last_failure: Option<CopyFailure>,
     /// Bytes of log that are kept for it.
     log_bytes_max: u64,
+    /// The lower limit at which a disk under pressure has taken the log from this attempt.
+    cut_at_bytes: Option<u64>,
+    /// Whether this attempt has received a chunk. Until then it waits in the receiver's queue.
+    is_started: bool,
     /// When something was last heard of it.
     heard: Time,
 }
@@ -87,9 +91,20 @@ impl Transfers {
         self.by_replica.is_empty()
     }
 
-    /// The floor under truncation for a log of so many bytes.
-    pub fn log_floor(&self, bytes: u64) -> Option<LogIndex> {
-        let kept = self.by_replica.values().filter(|copy| bytes <= copy.log_bytes_max);
+    /// The floor under truncation for a log of so many bytes. `disks_allow` gives the limit for a replica, by whether
+    /// its transfer is running.
+    pub fn log_floor(
+        &mut self,
+        bytes: u64,
+        disks_allow: impl Fn(ReplicaId, bool) -> u64,
+    ) -> Option<LogIndex> {
+        let kept = self.by_replica.iter_mut().filter_map(|(replica, copy)| {
+            let allowed = disks_allow(*replica, copy.is_started);
+            if allowed < bytes.min(copy.log_bytes_max) {
+                copy.cut_at_bytes = Some(allowed);
+            }
+            (bytes <= allowed.min(copy.log_bytes_max)).then_some(copy)
+        });
         kept.map(|copy| match copy.phase {
             Phase::Taking | Phase::Waiting { .. } => copy.index,
             Phase::CatchingUp { matched, .. } => matched,
@@ -142,6 +157,8 @@ impl Transfers {
             failures: 0,
             last_failure: None,
             log_bytes_max: settings.log_retain_bytes_max.saturating_mul(2),
+            cut_at_bytes: None,
+            is_started: false,
             heard: turn_now,
         })
     }
@@ -157,13 +174,21 @@ impl Transfer {
         self.index = progress.index;
         self.bytes_done = progress.bytes_done;
         self.bytes_total = progress.bytes_total;
+        self.is_started |= progress.bytes_done > 0;
         self.heard = now;
     }
 
-    fn failed(&mut self, failure: CopyFailure, now: Time, settings: &Settings) {
+    fn failed(&mut self, mut failure: CopyFailure, now: Time, settings: &Settings) {
         let mut pause = retry_pause(self.failures, settings);
         self.failures = self.failures.saturating_add(1);
-        if let CopyFailure::FellOffTheLog { .. } = failure {
+        self.is_started = false;
+        let cut_at_bytes = self.cut_at_bytes.take();
+        if let (CopyFailure::FellOffTheLog { kept_bytes }, Some(bytes)) =
+            (&mut failure, cut_at_bytes)
+        {
+            // A higher bound would not have helped, and the disk may have space again soon.
+            *kept_bytes = bytes;
+        } else if let CopyFailure::FellOffTheLog { .. } = failure {
             if self.log_bytes_max >= settings.log_copy_bytes_max {
                 pause = settings.copy_retry_blocked;
             }
@@ -219,6 +244,7 @@ impl Transfers {
         match replica.and_then(|replica| copies.get_mut(&replica)) {
             Some(copy) if copy.phase == Phase::Taking => {
                 copy.heard = now;
+                copy.is_started = true;
                 let index = copy.index;
                 offers.note_used(index, now);
             }
@@ -351,6 +377,7 @@ impl Transfers {
         match copy.phase {
             Phase::Taking if matched >= copy.index => {
                 copy.bytes_done = copy.bytes_total;
+                copy.is_started = true;
                 offers.note_installed(copy.index);
                 copy.phase = Phase::CatchingUp { matched, through: last };
                 if pending.is_some_and(|pending| pending > matched) {

@@ -7,6 +7,7 @@ use placement::NodeId;
 use super::Control;
 use crate::cluster::{ClusterCommand, ClusterState, HealthMonitor, HealthSettings};
 use crate::event::Effect;
+use crate::flow::log_space::{LogPressure, RetainedLogs};
 use crate::flow::{Limit, Load, Pace, Pressure};
 use crate::group::Turn;
 use crate::level::Level;
@@ -32,6 +33,7 @@ impl<R> Control<R> {
         self.announce(Change::Heartbeat(from, heartbeat), turn);
         let stretch = heartbeat_interval(&view, turn).saturating_sub(turn.settings.node_heartbeat);
         turn.flow.heard(from, heartbeat.load, turn.now + stretch);
+        turn.flow.log_space.heard(from, heartbeat.log_pressure);
         turn.clocks.heard(from, &heartbeat.clock, turn.now);
         if let Some(health) = &mut self.health {
             health.beat(from, heartbeat.disk_ok, turn.now);
@@ -53,6 +55,13 @@ impl<R> Control<R> {
             if turn.level >= Level::SEVENTH {
                 self.next_heartbeat = turn.now;
             }
+        }
+    }
+
+    /// Compares the logs of all shards with their disk budget. The others hear of a rise with this tick.
+    pub fn measure_logs(&mut self, logs: RetainedLogs, turn: &mut Turn<'_, R>) {
+        if turn.flow.log_space.measure(logs) && turn.level >= Level::FAILURE_ISOLATION {
+            self.next_heartbeat = turn.now;
         }
     }
 
@@ -96,6 +105,10 @@ impl<R> Control<R> {
             is_voteless: view.level >= Level::EIGHTH
                 && self.group0().is_some_and(|it| !it.summary().remnant().can_vote()),
             shards: if view.level >= Level::THIRTEENTH { self.host.shards() } else { Shards::ONE },
+            log_pressure: match view.level >= Level::FAILURE_ISOLATION {
+                true => turn.flow.log_space.here(),
+                false => LogPressure::default(),
+            },
         };
         self.host.peers.note(self.host.node, heartbeat, turn);
         for &to in view.nodes.keys().filter(|&&node| node != self.host.node) {

@@ -3,6 +3,7 @@
 //! A node that would lose data by a view does not adopt the view. It is fenced instead, and its directory keeps the
 //! history that the data belongs to.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use placement::{NodeId, PartitionId};
@@ -12,6 +13,7 @@ use crate::cluster::{ClusterCommand, ClusterState, Parting, Recovery, Remnant};
 use crate::event::Effect;
 use crate::group::Turn;
 use crate::identity::{Fence, Incarnation};
+use crate::ids::ReplicaId;
 use crate::level::Level;
 use crate::mail::Change;
 use crate::time::Time;
@@ -58,14 +60,26 @@ impl<R> Control<R> {
         // The data of a barred node is never touched.
         let added = || added.iter().filter(|_| !next.is_barred(self.host.node));
         // One `kvctl recover` can be two recoveries that leave out the same replicas.
-        let accepted = added().filter(|it| self.provenance.decisions.accepts(it.id()));
-        let given_up: Vec<_> =
-            accepted.flat_map(|it| self.left_out_by(it, next, remnants)).collect();
+        let given_up = added().flat_map(|recovery| {
+            let (id, mut replicas) = (recovery.id(), self.left_out_by(recovery, next, remnants));
+            let decisions = &self.provenance.decisions;
+            replicas.retain(|&(partition, replica)| decisions.accepts(id, partition, replica));
+            replicas
+        });
+        let given_up: BTreeSet<_> = given_up.collect();
         let left_out = added().find_map(|recovery| {
-            let mut partitions = self.left_out_by(recovery, next, remnants);
-            partitions.retain(|partition| !given_up.contains(partition));
-            (!partitions.is_empty())
-                .then(|| Fence::LeftOut { recovery: recovery.name(), partitions })
+            let left_out = self.left_out_by(recovery, next, remnants).into_iter();
+            let (partitions, mut replicas): (Vec<_>, Vec<_>) =
+                left_out.filter(|it| !given_up.contains(it)).unzip();
+            // The fence is stored, and sent to peers.
+            if current.level < Level::FAILURE_ISOLATION {
+                replicas.clear();
+            }
+            (!partitions.is_empty()).then(|| Fence::LeftOut {
+                recovery: recovery.name(),
+                partitions,
+                replicas,
+            })
         });
         left_out.map(|fence| self.fence(fence, turn)).is_none()
     }
@@ -89,13 +103,13 @@ impl<R> Control<R> {
                 && self.provenance.admitted.get(&survivor).is_some_and(is_other))
     }
 
-    /// The partitions of the replicas here that may have writes which a recovery lacks.
+    /// The replicas here that may have writes which a recovery lacks.
     fn left_out_by(
         &self,
         recovery: &Recovery,
         next: &ClusterState,
         remnants: &[(PartitionId, Remnant)],
-    ) -> Vec<PartitionId> {
+    ) -> Vec<(PartitionId, ReplicaId)> {
         // This needs no record of what the recovery knew, so it holds at any feature level.
         let is_stranger = recovery.group0.is_some()
             && !next.nodes.contains_key(&self.host.node)
@@ -103,7 +117,11 @@ impl<R> Control<R> {
         let is_left_out = |(partition, remnant): &&(PartitionId, Remnant)| {
             remnant.rank().is_some() && (is_stranger || recovery.leaves_out(*partition, remnant))
         };
-        remnants.iter().filter(is_left_out).map(|(partition, _)| *partition).collect()
+        remnants
+            .iter()
+            .filter(is_left_out)
+            .map(|(partition, it)| (*partition, it.replica))
+            .collect()
     }
 
     fn fence(&mut self, fence: Fence, turn: &mut Turn<'_, R>) {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::Host;
-use crate::cluster::{ClusterState, Recovery, RecoveryOrigin};
+use crate::cluster::{ClusterState, Recovery};
 use crate::configuration::Configuration;
 use crate::event::Effect;
 use crate::group::{BIRTH, Birth, Machine, Origin, Replica, Turn};
@@ -115,28 +115,25 @@ impl<R> Host<R> {
         true
     }
 
-    /// Whether a recovery has replaced a replica.
+    /// Whether a recovery has replaced a replica. Group 0 holds no keys, so its replicas always count as replaced.
     pub fn is_superseded(&self, replica: &Replica<R>) -> bool {
-        self.is_superseded_by(replica, |_| true)
-    }
-
-    /// Whether a replica may be deleted whatever it holds: the operator has accepted, on this node, the recovery that
-    /// replaced it. A replica that only seemed to be behind the survivor may belong to another history, so its log is
-    /// compared first.
-    pub fn is_given_up(&self, replica: &Replica<R>) -> bool {
-        // One `kvctl recover` can be two recoveries, and the operator accepts the first. Below feature level 8, a
-        // recovery has no origin and logs cannot be compared.
-        let is_accepted = |origin: &RecoveryOrigin| {
-            origin.parent.into_iter().chain([origin.id]).any(|id| self.decisions.accepts(id))
-        };
-        self.is_superseded_by(replica, |recovery| recovery.origin.as_ref().is_none_or(is_accepted))
-    }
-
-    /// Group 0 holds no keys, so its replicas always count as replaced.
-    fn is_superseded_by(&self, replica: &Replica<R>, counts: impl Fn(&Recovery) -> bool) -> bool {
         let Some(partition) = replica.raft.group.partition() else { return true };
-        let mut recoveries = self.view.iter().flat_map(|view| &view.recoveries);
-        recoveries.any(|it| it.supersedes(partition, replica.raft.id) && counts(it))
+        self.recoveries().any(|it| it.supersedes(partition, replica.raft.id))
+    }
+
+    /// Whether a replica may be deleted whatever it holds: the operator gave it up for a recovery that the view has. Any
+    /// other replica may belong to another history although it seemed to be behind, so its log is compared first.
+    pub fn is_given_up(&self, replica: &Replica<R>) -> bool {
+        let Some(partition) = replica.raft.group.partition() else { return true };
+        self.recoveries().any(|recovery| match recovery.origin {
+            Some(_) => self.decisions.gives_up(recovery, partition, replica.raft.id),
+            // Below feature level 8, logs cannot be compared.
+            None => recovery.supersedes(partition, replica.raft.id),
+        })
+    }
+
+    fn recoveries(&self) -> impl Iterator<Item = &Recovery> {
+        self.view.iter().flat_map(|view| &view.recoveries)
     }
 
     /// A replica applied its own removal: nothing of it acts any more, for good.

@@ -5,6 +5,7 @@
 mod desired;
 mod leadership;
 mod lifecycle;
+mod log_usage;
 mod peers;
 mod reconcile;
 mod sleep;
@@ -14,9 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use placement::NodeId;
-use raft::eraftpb::Message;
+use raft::eraftpb::{Entry, Message};
 
 use self::desired::DesiredReplicas;
+use self::log_usage::LogUsage;
 use self::peers::Peers;
 use self::sleep::Sleep;
 use self::table::Replicas;
@@ -24,9 +26,9 @@ use super::disk::DiskWatch;
 use crate::cluster::{ClusterState, FOUNDING_REVISION};
 use crate::event::Effect;
 use crate::faults::{Faults, Hold};
-use crate::group::{Machine, Origin, Replica, Turn};
+use crate::group::{LogFetches, Machine, Origin, Replica, Turn};
 use crate::identity::Decisions;
-use crate::ids::{Generation, GroupId, ReplicaId, Revision};
+use crate::ids::{Generation, GroupId, LogIndex, ReplicaId, Revision};
 use crate::level::Level;
 use crate::mail::Change;
 use crate::message::GroupHeartbeat;
@@ -62,6 +64,8 @@ pub(super) struct Host<R> {
     pub hold: Option<Hold>,
     /// Whether the node is about to stop.
     pub is_handing_over: bool,
+    pub log_usage: LogUsage,
+    fetches: LogFetches,
     scope: Scope,
     /// What the operator has decided on this node.
     decisions: Decisions,
@@ -102,6 +106,8 @@ impl<R> Host<R> {
             desired: DesiredReplicas::default(),
             sleep: Sleep::default(),
             is_handing_over: false,
+            log_usage: LogUsage::default(),
+            fetches: LogFetches::default(),
             tombstones: boot
                 .tombstones
                 .iter()
@@ -252,15 +258,37 @@ impl<R> Host<R> {
     }
 
     /// Takes a Raft message. One for a replica that is not here creates nothing.
-    pub fn step(&mut self, group: GroupId, from: NodeId, message: Message, turn: &mut Turn<'_, R>) {
+    pub fn step(
+        &mut self,
+        group: GroupId,
+        from: NodeId,
+        mut message: Message,
+        turn: &mut Turn<'_, R>,
+    ) {
         self.wake(group);
         let Some(replica) = self.replicas.get_mut(group) else { return };
+        if group != GroupId::CLUSTER {
+            self.log_usage.admit(replica, &mut message, turn.settings);
+        }
         if !replica.is_late_response(&message) {
             replica.step(from, message, turn);
         } else if !replica.step_late_response(from, message, turn) {
             return;
         }
         self.dirty.insert(group);
+    }
+
+    /// Takes entries that were read from disk for a follower.
+    pub fn entries_fetched(
+        &mut self,
+        group: GroupId,
+        low: LogIndex,
+        entries: Vec<Entry>,
+        turn: &Turn<'_, R>,
+    ) {
+        self.touch(group);
+        let raft = self.replicas.get_mut(group).map(|replica| &mut replica.raft);
+        self.fetches.fetched((group, low), entries, raft, turn);
     }
 
     /// Takes the heartbeat of a group at rest, and returns the response unless raft-rs gives it.
@@ -308,9 +336,11 @@ impl<R> Host<R> {
         let ticks = if self.is_barred(self.node) { 0 } else { ticks };
         self.ticks = self.ticks.wrapping_add(1);
         self.looked_after.clear();
+        self.log_usage.begin_tick();
         for replica in self.replicas.awake_mut() {
             let group = replica.raft.group;
             (0..ticks).for_each(|_| replica.tick(turn));
+            self.log_usage.add(replica, turn.settings);
             if replica.is_stirred() || group.get() % TICKS_PER_LOOK == self.ticks % TICKS_PER_LOOK {
                 if replica.look_after(turn) {
                     self.dirty.insert(group);
@@ -330,6 +360,7 @@ impl<R> Host<R> {
             if replica.drive(turn, store)? {
                 self.dirty.insert(group);
             }
+            self.fetches.queue_wanted(&replica.raft);
             self.driven.push(group);
         }
         Ok(())
@@ -352,6 +383,7 @@ impl<R> Host<R> {
                 turn.effects.push(Effect::LeaderChanged { group, leader, here });
             }
         }
+        self.fetches.start(|group| self.replicas.get(group).map(|it| &it.raft), turn);
         !self.driven.is_empty()
     }
 
@@ -365,11 +397,16 @@ impl<R> Host<R> {
     }
 
     /// The turn's batch is written: readers may see it. Tells the disk which groups wait for its syncs.
-    pub fn written(&mut self, disk: &mut DiskWatch<R>) {
+    pub fn written(&mut self, disk: &mut DiskWatch<R>, effects: &mut Vec<Effect<R>>) {
+        self.log_usage.end_turn();
         for group in self.driven.drain(..) {
             let mut replica = self.replicas.get_mut(group);
             if let Some(replica) = &mut replica {
-                replica.show_applied();
+                if replica.show_applied() {
+                    effects
+                        .extend(group.partition().map(|partition| Effect::Applied { partition }));
+                }
+                self.log_usage.update(replica);
                 replica.take_awaited_sync().inspect(|sync| disk.wake_after(*sync, group));
             }
             let replica = replica.as_deref();

@@ -68,6 +68,7 @@ impl<R> Shard<R> {
     pub fn tick_replicas(&mut self, ticks: u128, turn: &mut Turn<'_, R>) -> u64 {
         self.host.tick_sleep(ticks, turn);
         self.host.tick_replicas(ticks, turn);
+        self.gauges.show_retained(self.host.log_usage.retained);
         turn.heartbeats.release(turn.now, turn.effects);
         if turn.muted {
             turn.learner_mail.clear();

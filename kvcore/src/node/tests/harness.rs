@@ -17,7 +17,7 @@ use crate::event::{Alarm, Effect, Event, Reply};
 use crate::group::{GroupSummary, Role};
 use crate::ids::{ClusterId, Generation, GroupId, LogIndex, ReplicaId};
 use crate::level::Level;
-use crate::message::{CopyFailure, Implausible, PeerMessage};
+use crate::message::{CopyFailure, Implausible, PeerMessage, entries_memory};
 use crate::node::{Core, CoreConfig};
 use crate::partition::{
     Need, PartitionDigest, PartitionDigestBuilder, PartitionState, Record, RecordMap,
@@ -207,6 +207,8 @@ pub struct Trio {
     pub slow_reads: Option<Vec<(usize, Event<u64>)>>,
     /// Entries with commands sent to each node so far.
     pub entries_sent: [usize; 3],
+    /// The bytes of those entries.
+    pub bytes_sent: [usize; 3],
 }
 
 pub fn node_id(number: usize) -> NodeId {
@@ -260,6 +262,7 @@ impl Trio {
             rows_warmed: 0,
             slow_reads: None,
             entries_sent: [0; 3],
+            bytes_sent: [0; 3],
         };
         let state = founding_state(bits, level);
         for number in 0..3 {
@@ -338,6 +341,16 @@ impl Trio {
         self.nodes[number].core.busy_turns()
     }
 
+    /// Bytes of a node's log entries in memory.
+    pub fn log_memory_bytes(&self, number: usize) -> u64 {
+        self.nodes[number].core.log_memory_bytes()
+    }
+
+    /// Bytes of the log entries on a node's disk.
+    pub fn log_disk_bytes(&self, number: usize) -> usize {
+        self.nodes[number].store.log.values().map(|entry| entry.data.len()).sum()
+    }
+
     /// Each node makes a turn, after so much time.
     pub fn step_by(&mut self, time: Duration) {
         self.now = self.now + time;
@@ -396,6 +409,7 @@ impl Trio {
                     && *group != GroupId::CLUSTER
                 {
                     self.entries_sent[to] += message.entries.len();
+                    self.bytes_sent[to] += entries_memory(message);
                 }
                 let from = node_id(number);
                 mail.push_back((to, Event::Peer { from, messages: vec![message] }));
@@ -405,9 +419,16 @@ impl Trio {
                 assert!(twice.is_none(), "request {to} was answered twice: {twice:?}");
             }
             Effect::Sync { sync } => mail.push_back((number, Event::Synced { sync })),
-            Effect::FetchEntries { group, low, high, .. } => {
+            Effect::FetchEntries { group, low, high, bytes_max } => {
                 let range = (group, low.get())..(group, high.get());
-                let entries = node.store.log.range(range).map(|(_, it)| it.clone()).collect();
+                let mut bytes = 0;
+                let fits = |entry: &Entry| {
+                    let is_first = bytes == 0;
+                    bytes += 1 + entry.data.len() as u64;
+                    is_first || bytes <= bytes_max
+                };
+                let entries = node.store.log.range(range).map(|(_, it)| it.clone());
+                let entries = entries.take_while(fits).collect();
                 mail.push_back((number, Event::EntriesFetched { group, low, entries }));
             }
             Effect::Prefetch(request) => {
@@ -449,6 +470,7 @@ impl Trio {
                 let digest = Some(node.store.digest(group, generation, &state));
                 mail.push_back((number, Event::DigestComputed { group, index, digest }));
             }
+            Effect::Applied { .. } => {}
             Effect::Alarm(Alarm::ReplicasDiffer { .. }) | Effect::DifferenceOver { .. } => {}
             effect @ (Effect::SetAside { .. } | Effect::RecoveryIgnored(_) | Effect::Fenced(_)) => {
                 panic!("{effect:?}")

@@ -6,6 +6,7 @@ use super::harness::{Trio, node_id};
 use super::{PARTITION, group, put, with_leader, write};
 use crate::cluster::ClusterCommand;
 use crate::event::{Event, Reply};
+use crate::flow::log_space::DiskHeadroom;
 use crate::ids::GroupId;
 use crate::level::Level;
 use crate::settings::Settings;
@@ -42,4 +43,48 @@ fn more_log_is_kept_for_a_node_in_maintenance() {
         trio.run_for(Duration::from_secs(1));
         assert_eq!(trio.record_mut(leader, group()).truncated.index < needed, on);
     }
+}
+
+/// The log that both other nodes store after 4 MiB were written while the third was away. The `small` one has a budget
+/// of 1 MiB.
+fn log_after_an_outage(level: Level, small: impl Fn(usize, usize) -> Option<usize>) -> usize {
+    let mut trio = Trio::found_at(level, 0);
+    trio.run_for(Duration::from_secs(5));
+    let leader = trio.leader(group()).expect("there was time for an election");
+    let (follower, away) = ((leader + 1) % 3, (leader + 2) % 3);
+    let headroom = DiskHeadroom { spare_bytes: 2 << 20, reserve_bytes: 0 };
+    small(leader, follower).inspect(|node| trio.tell(*node, Event::DiskHeadroom(headroom)));
+    trio.stop(away);
+    trio.run_for(Duration::from_secs(2));
+    let mut longest = 0;
+    for _ in 0..64 {
+        assert!(matches!(write(&mut trio, leader, "k", &"x".repeat(64 << 10)), Reply::Written(_)));
+        longest = longest.max(trio.log_disk_bytes(leader)).max(trio.log_disk_bytes(follower));
+    }
+    longest
+}
+
+#[test]
+fn the_log_for_an_absent_replica_follows_the_smallest_disk_that_stores_it() {
+    assert!(log_after_an_outage(Level::NEWEST, |_, _| None) > 4 << 20);
+    assert!(log_after_an_outage(Level::NEWEST, |leader, _| Some(leader)) < 1 << 20);
+    assert!(log_after_an_outage(Level::NEWEST, |_, follower| Some(follower)) < 1 << 20);
+}
+
+#[test]
+fn before_the_upgrade_is_finished_a_leader_goes_by_its_own_disk() {
+    assert!(log_after_an_outage(Level::THIRTEENTH, |leader, _| Some(leader)) < 1 << 20);
+    assert!(log_after_an_outage(Level::THIRTEENTH, |_, follower| Some(follower)) > 4 << 20);
+}
+
+#[test]
+fn no_log_is_kept_for_an_absent_replica_that_needs_a_snapshot_anyway() {
+    let settings = Settings { log_retain_bytes_max: 1 << 20, ..Settings::default() };
+    let mut trio = Trio::found_with(settings, Level::NEWEST, 0);
+    trio.run_for(Duration::from_secs(5));
+    let leader = trio.leader(group()).expect("there was time for an election");
+    trio.stop((leader + 1) % 3);
+    trio.run_for(Duration::from_secs(2));
+    (0..28).for_each(|_| drop(write(&mut trio, leader, "k", &"x".repeat(64 << 10))));
+    assert!(trio.log_disk_bytes(leader) < 256 << 10, "{}", trio.log_disk_bytes(leader));
 }

@@ -8,7 +8,7 @@ use kvapi::{Client, ClientError};
 use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::input::{parse_amount, positive};
-use crate::output::{self, Format, bytes, entry, span};
+use crate::output::{self, Format, bytes, entry, note, span};
 
 /// Arguments of `migrate throttle`. Without any, the settings are shown.
 #[derive(Debug, clap::Args)]
@@ -76,22 +76,60 @@ pub async fn change(
         true => client.ask(SETTINGS_PATH).await?,
         false => set(globals, change).await?,
     };
+    let rate = settings.copy_bytes_per_second;
+    if let Some(given) = change.copy_bytes_per_second.filter(|it| (1..rate.min(1024)).contains(it))
+    {
+        note(&format!(
+            "warning: raised the rate limit from {given} bytes to {} per second: if the unit is \
+             missing, use --bytes-per-second {given}MiB",
+            bytes(rate)
+        ));
+    }
     match globals.output {
         Format::Json => output::json(&settings),
         Format::Table => output::text(&in_words(&settings, shown)),
     }
 }
 
-/// A node gives a request five seconds, which slow disks may need several times. Setting a value twice does no harm.
+/// A node gives a request five seconds, and slow disks may need longer. After an unknown outcome, this waits for the
+/// change to show. A second request could undo what another operator has set in the meantime.
 async fn set(globals: &Globals, change: &SettingsRequest) -> Result<ClusterSettings, ClientError> {
+    const POLL: Duration = Duration::from_millis(200);
     let (client, began) = (globals.client(), Instant::now());
-    let mut outcome = client.order(SETTINGS_PATH, change).await;
+    let outcome = client.order(SETTINGS_PATH, change).await;
     while matches!(outcome, Err(ClientError::Unknown { .. }))
         && began.elapsed() < globals.timeout / 2
     {
-        outcome = client.order(SETTINGS_PATH, change).await.or(outcome);
+        if let Ok(settings) = client.ask::<ClusterSettings>(SETTINGS_PATH).await
+            && includes(&settings, change)
+        {
+            return Ok(settings);
+        }
+        tokio::time::sleep(POLL).await;
     }
     outcome
+}
+
+/// Whether the settings have every value of a change.
+fn includes(settings: &ClusterSettings, change: &SettingsRequest) -> bool {
+    let SettingsRequest {
+        copy_bytes_per_second,
+        moves_per_node,
+        grace_ms,
+        repair_after_ms,
+        membership_voters,
+        scrub_every_ms,
+        election_timeout_ms,
+        enable_redis_databases,
+    } = *change;
+    copy_bytes_per_second.is_none_or(|it| it == settings.copy_bytes_per_second)
+        && moves_per_node.is_none_or(|it| it == settings.moves_per_node)
+        && grace_ms.is_none_or(|it| it == settings.grace_ms)
+        && repair_after_ms.is_none_or(|it| it == settings.repair_after_ms)
+        && membership_voters.is_none_or(|it| it == settings.membership_voters)
+        && scrub_every_ms.is_none_or(|it| it == settings.scrub_every_ms)
+        && election_timeout_ms.is_none_or(|it| it == settings.election_timeout_ms)
+        && (!enable_redis_databases || settings.redis_databases)
 }
 
 fn in_words(settings: &ClusterSettings, shown: Shown) -> String {

@@ -130,6 +130,27 @@ fn shards_follow_the_cpus() {
 }
 
 #[test]
+fn a_cpu_request_replaces_the_cpus_of_the_host() {
+    let sized = |cpus: &str| {
+        let config = config(&[], &[("KVNODE_CPUS", cpus)], None);
+        let arenas = config.malloc_arenas(&MACHINE);
+        (config.shards, config.background_jobs, config.network_threads(), arenas)
+    };
+    assert_eq!(sized("0"), (4, 8, None, 4));
+    assert_eq!(sized("1"), (1, 3, Some(1), 1));
+    assert_eq!(sized("8"), (2, 4, Some(8), 2));
+    assert_eq!(config(&["--cpus=8", "--worker-threads=3"], &[], None).network_threads(), Some(3));
+}
+
+#[test]
+fn the_memory_caps_the_malloc_arenas() {
+    for (memory_bytes, arenas) in [(GIB / 2, 1), (2 * GIB, 1), (8 * GIB, 4), (256 * GIB, 24)] {
+        let machine = Machine { cpus: 96, memory_bytes, ..MACHINE };
+        assert_eq!(Config::defaults(&machine).malloc_arenas(&machine), arenas);
+    }
+}
+
+#[test]
 fn nodes_on_one_machine_divide_it() {
     let shared = config(&[], &[("KVNODE_NODES_PER_MACHINE", "2")], None);
     assert_eq!((sizes(&shared), shared.background_jobs), ([8192, 2048, 1024, 1024, 256, 256], 4));

@@ -5,7 +5,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterState};
+use kvcore::Level;
+use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, CommandId};
 use tokio::time::{sleep, timeout};
 
 use super::CommandError;
@@ -54,38 +55,49 @@ pub(super) async fn confirmed_view(
     }
 }
 
-/// Has group 0 apply a command. An idempotent command is retried if a change of leader leaves its outcome unknown.
+/// Has group 0 apply a command at most once. From feature level 14, the command is retried while its outcome is unknown.
 pub(crate) async fn order(
     service: &dyn AdminService,
     command: ClusterCommand,
     deadline: Instant,
 ) -> Result<ClusterOutcome, CommandError> {
-    let retry = is_idempotent(&command).then(|| command.clone());
-    let mut outcome = service.cluster(command, deadline).await;
-    while let Some(command) = &retry
-        && matches!(outcome, Err(RequestError::OutcomeUnknown))
-        && Instant::now() + RETRY_PAUSE < deadline
-    {
-        sleep(RETRY_PAUSE).await;
-        // If the retry is not applied, the first attempt may still have been.
-        outcome = service.cluster(command.clone(), deadline).await.or(outcome);
-    }
-    match outcome? {
+    let state = service.view().map(|view| (view.state.level, view.state.revision));
+    let outcome = match state {
+        Some((level, known)) if level >= Level::FAILURE_ISOLATION => {
+            let command = command.once(CommandId(rand::random()), known);
+            send_with_retries(service, command, deadline).await?
+        }
+        // Without an ID, a second attempt could undo a command that was applied after the first.
+        Some(_) | None => service.cluster(command, deadline).await?,
+    };
+    match outcome {
         ClusterOutcome::Refused(refusal) => Err(refusal.into()),
-        outcome => Ok(outcome),
+        ClusterOutcome::Unknown => Err(RequestError::OutcomeUnknown.into()),
+        ClusterOutcome::Done | ClusterOutcome::Truncate(_) | ClusterOutcome::Planned(_) => {
+            Ok(outcome)
+        }
     }
 }
 
-fn is_idempotent(command: &ClusterCommand) -> bool {
-    matches!(
-        command,
-        ClusterCommand::ClearDraft
-            | ClusterCommand::Pause { .. }
-            | ClusterCommand::EndGrace { .. }
-            | ClusterCommand::Configure(_)
-            | ClusterCommand::SetMaintenance { .. }
-            | ClusterCommand::SetRateLimit { .. }
-    )
+/// Sends a command that has an ID until its outcome is known, or the deadline is near.
+async fn send_with_retries(
+    service: &dyn AdminService,
+    command: ClusterCommand,
+    deadline: Instant,
+) -> Result<ClusterOutcome, RequestError> {
+    match service.cluster(command.clone(), deadline).await {
+        Err(RequestError::OutcomeUnknown) => {}
+        outcome => return outcome,
+    }
+    while Instant::now() + RETRY_PAUSE < deadline {
+        sleep(RETRY_PAUSE).await;
+        match service.cluster(command.clone(), deadline).await {
+            // The retry was not applied, which says nothing about the first attempt.
+            Err(_) | Ok(ClusterOutcome::Refused(ClusterRefusal::LevelTooLow { .. })) => {}
+            Ok(outcome) => return Ok(outcome),
+        }
+    }
+    Err(RequestError::OutcomeUnknown)
 }
 
 /// Waits until this node's view shows what was ordered, so that the next call sees it. If that takes too long
@@ -93,4 +105,44 @@ fn is_idempotent(command: &ClusterCommand) -> bool {
 pub(crate) async fn shown(service: &dyn AdminService, is_shown: impl Fn(&ClusterState) -> bool) {
     let view = service.views().wait_until(|view| is_shown(&view.state));
     let _ = timeout(VISIBLE_TIMEOUT, view).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::Ordering;
+
+    use futures_util::future::join;
+    use placement::{Change, NodeId};
+
+    use super::*;
+    use crate::http::tests::fake::{Fake, first_view};
+
+    /// Clears the draft and loses the response. Another operator stages a change before the retry is due. Returns the
+    /// result of the first command, and the number of staged changes.
+    async fn clear_and_stage(level: Level) -> (Result<ClusterOutcome, CommandError>, usize) {
+        let fake = Fake::uninitialised();
+        let state = ClusterState::clone(&first_view().state);
+        fake.publish_state(Arc::new(ClusterState { level, ..state }));
+        fake.lost_responses.store(1, Ordering::Relaxed);
+        let service: &dyn AdminService = &fake;
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let stage = ClusterCommand::StageAll(vec![Change::Drain(NodeId::from_u128(1))]);
+        let clear = order(service, ClusterCommand::ClearDraft, deadline);
+        let (cleared, staged) = join(clear, order(service, stage, deadline)).await;
+        staged.unwrap();
+        (cleared, service.view().unwrap().state.draft.len())
+    }
+
+    #[tokio::test]
+    async fn a_retried_clear_keeps_a_change_that_was_staged_after_it() {
+        let (cleared, staged) = clear_and_stage(Level::NEWEST).await;
+        assert_eq!((cleared.unwrap(), staged), (ClusterOutcome::Done, 1));
+    }
+
+    #[tokio::test]
+    async fn below_level_14_an_unknown_outcome_is_not_retried() {
+        let (cleared, staged) = clear_and_stage(Level::THIRTEENTH).await;
+        assert!(matches!(cleared, Err(CommandError::Request(RequestError::OutcomeUnknown))));
+        assert_eq!(staged, 1);
+    }
 }

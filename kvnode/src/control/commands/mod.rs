@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout_at};
 use crate::rpc::error::RequestError;
 use crate::runtime::clock;
 use crate::service::AdminService;
-use crate::status::draft::{Draft, DraftRefusal, Prepared, prepare};
+use crate::status::draft::{DiskRule, Draft, DraftRefusal, Prepared, prepare_with};
 use crate::view::View;
 
 pub use error::CommandError;
@@ -46,13 +46,13 @@ const RETURN_POLL: Duration = Duration::from_millis(200);
 ///
 /// # Errors
 /// [`CommandError`]; that a draft makes no plan is none.
-pub async fn draft(service: &dyn AdminService) -> Result<Draft, CommandError> {
+pub async fn draft(service: &dyn AdminService, rule: DiskRule) -> Result<Draft, CommandError> {
     let view = current_view(service).await?;
-    let reports = match view.state.draft.is_empty() {
-        true => Reports::default(),
-        false => service.reports(true, Instant::now() + REPORT_TIMEOUT).await,
+    let prepared = match view.state.draft.is_empty() {
+        true => None,
+        false => Some(prepared(service, &view, view.state.draft.clone(), rule).await?),
     };
-    draft_in(view, reports).await
+    Ok(Draft { view, prepared })
 }
 
 /// What is staged in a view, and what it leads to with what nodes report.
@@ -62,7 +62,9 @@ pub async fn draft(service: &dyn AdminService) -> Result<Draft, CommandError> {
 pub async fn draft_in(view: Arc<View>, reports: Reports) -> Result<Draft, CommandError> {
     let prepared = match view.state.draft.is_empty() {
         true => None,
-        false => Some(prepared_with(&view, view.state.draft.clone(), reports).await?),
+        false => {
+            Some(prepared_with(&view, view.state.draft.clone(), reports, DiskRule::Enforce).await?)
+        }
     };
     Ok(Draft { view, prepared })
 }
@@ -72,9 +74,10 @@ async fn prepared(
     service: &dyn AdminService,
     view: &Arc<View>,
     draft: Vec<Change>,
+    rule: DiskRule,
 ) -> Result<Result<Prepared, DraftRefusal>, CommandError> {
     let reports = service.reports(true, Instant::now() + REPORT_TIMEOUT).await;
-    prepared_with(view, draft, reports).await
+    prepared_with(view, draft, reports, rule).await
 }
 
 /// Makes the plan for a draft, off the async threads.
@@ -82,9 +85,11 @@ async fn prepared_with(
     view: &Arc<View>,
     draft: Vec<Change>,
     reports: Reports,
+    rule: DiskRule,
 ) -> Result<Result<Prepared, DraftRefusal>, CommandError> {
     let view = Arc::clone(view);
-    let made = tokio::task::spawn_blocking(move || prepare(&view, &draft, reports)).await;
+    let made =
+        tokio::task::spawn_blocking(move || prepare_with(&view, &draft, reports, rule)).await;
     made.map_err(|error| CommandError::Interrupted { reason: error.to_string() })
 }
 
@@ -95,6 +100,7 @@ async fn prepared_with(
 pub async fn stage(
     service: &dyn AdminService,
     changes: &[ChangeRequest],
+    rule: DiskRule,
     deadline: Instant,
 ) -> Result<(), CommandError> {
     let view = current_view(service).await?;
@@ -105,7 +111,7 @@ pub async fn stage(
         made => made?,
     };
     let draft = view.state.draft.iter().chain(&changes).cloned().collect();
-    prepared(service, &view, draft).await??;
+    prepared(service, &view, draft, rule).await??;
     order(service, ClusterCommand::StageAll(changes.clone()), deadline).await?;
     shown(service, |state| changes.iter().all(|change| state.draft.contains(change))).await;
     Ok(())
@@ -162,10 +168,11 @@ pub async fn apply(
     service: &dyn AdminService,
     base_epoch: Epoch,
     digest: &str,
+    rule: DiskRule,
     deadline: Instant,
 ) -> Result<PlanId, CommandError> {
     current_view(service).await?;
-    let plan = reviewed(service, base_epoch, digest).await?;
+    let plan = reviewed(service, base_epoch, digest, rule).await?;
     propose(service, PlanProposal::of(&plan, clock::wall_ms()), deadline).await
 }
 
@@ -175,6 +182,7 @@ async fn reviewed(
     service: &dyn AdminService,
     base_epoch: Epoch,
     digest: &str,
+    rule: DiskRule,
 ) -> Result<RingPlan, CommandError> {
     let give_up = Instant::now() + VISIBLE_TIMEOUT;
     loop {
@@ -186,7 +194,7 @@ async fn reviewed(
         }
         let error = match view.state.draft.is_empty() {
             true => CommandError::Stale("no changes are staged".to_owned()),
-            false => match prepared(service, &view, view.state.draft.clone()).await? {
+            false => match prepared(service, &view, view.state.draft.clone(), rule).await? {
                 Ok(made) if made.plan.digest.to_string() == digest => return Ok(made.plan),
                 Ok(_) => {
                     let reason = "the staged changes were modified after the review";
@@ -259,7 +267,7 @@ pub async fn act(
         }
     };
     match order(service, command, deadline).await {
-        // The plan has finished since, perhaps by an earlier attempt of this command.
+        // The plan has finished in the meantime.
         Err(CommandError::Cluster(ClusterRefusal::WrongPhase { .. }))
             if action == PlanAction::EndGrace && was_published =>
         {
@@ -417,9 +425,10 @@ async fn propose(
             shown(service, |state| state.plan(id).is_some()).await;
             Ok(id)
         }
-        ClusterOutcome::Done | ClusterOutcome::Truncate(_) | ClusterOutcome::Refused(_) => {
-            Err(RequestError::OutcomeUnknown.into())
-        }
+        ClusterOutcome::Done
+        | ClusterOutcome::Truncate(_)
+        | ClusterOutcome::Refused(_)
+        | ClusterOutcome::Unknown => Err(RequestError::OutcomeUnknown.into()),
     }
 }
 

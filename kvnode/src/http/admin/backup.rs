@@ -113,7 +113,9 @@ pub async fn restore(
     }
     let (head, mut body) = request.into_parts();
     let quota = &app.quotas_of(&head.extensions).bodies;
-    let whole = read(&mut body, RESTORE_BYTES_MAX, quota, app.limits()).await.map_err(of_body)?;
+    let whole = read(&mut body, head.version, RESTORE_BYTES_MAX, quota, app.limits())
+        .await
+        .map_err(of_body)?;
     let records = records_of(whole.bytes.clone()).ok_or_else(|| {
         refuse(
             ProblemCode::MalformedRequest,

@@ -24,10 +24,16 @@ use crate::frontend::rejection::{Refusal, refuse};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, EmptyJson, Json, NoParams, Params};
 use crate::http::server::problem::of_order;
+use crate::status::draft::DiskRule;
 use crate::status::{plans as describe, preview};
 
 /// The longest grace. Whoever wants more has most likely mistaken the unit.
 const GRACE_MS_MAX: u64 = 100 * 365 * 24 * 3_600_000;
+
+/// The lowest transfer rate. A lower one is most likely a number without its unit.
+const COPY_BYTES_PER_SECOND_MIN: u64 = 1 << 10;
+/// The rate that replaces a lower one.
+const COPY_BYTES_PER_SECOND_RAISED: u64 = 1 << 20;
 
 type Reply<T> = Result<Json<T>, Refusal>;
 
@@ -38,36 +44,56 @@ impl App {
     }
 }
 
+/// Parameters of the requests that validate staged changes.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct DraftParams {
+    /// Override the rule `disk-space` for this request. Transfers still stop at a node's disk reserve.
+    ignore_disk_space: Option<bool>,
+}
+
+impl DraftParams {
+    fn disk_rule(&self) -> DiskRule {
+        if self.ignore_disk_space == Some(true) { DiskRule::Ignore } else { DiskRule::Enforce }
+    }
+}
+
 /// Get the staged changes and the resulting plan, or the rule that they violate.
 #[utoipa::path(
     get,
     path = PLAN_PATH,
+    params(DraftParams),
     responses((status = 200, description = "The staged changes and the resulting plan", body = DraftAnswer))
 )]
-pub async fn draft(State(app): State<Arc<App>>, _: Params<NoParams>) -> Reply<DraftAnswer> {
-    let draft = commands::draft(app.admin()).await.map_err(|error| app.refused(error))?;
-    Ok(Json(preview::draft(&draft)))
+pub async fn draft(
+    State(app): State<Arc<App>>,
+    Params(params): Params<DraftParams>,
+) -> Reply<DraftAnswer> {
+    let draft = commands::draft(app.admin(), params.disk_rule()).await;
+    Ok(Json(preview::draft(&draft.map_err(|error| app.refused(error))?)))
 }
 
 /// Stage changes. They are validated together with the changes that are already staged.
 #[utoipa::path(
     post,
     path = PLAN_STAGE_PATH,
+    params(DraftParams),
     request_body = StageRequest,
     responses((status = 200, description = "The staged changes and the resulting plan", body = DraftAnswer))
 )]
 pub async fn stage(
     State(app): State<Arc<App>>,
-    none: Params<NoParams>,
+    Params(params): Params<DraftParams>,
     Deadline(deadline): Deadline,
     Json(request): Json<StageRequest>,
 ) -> Reply<DraftAnswer> {
     if request.changes.is_empty() {
         return Err(refuse(ProblemCode::MalformedRequest, "`changes` must not be empty"));
     }
-    let staged = commands::stage(app.admin(), &request.changes, deadline).await;
+    let staged = commands::stage(app.admin(), &request.changes, params.disk_rule(), deadline).await;
     staged.map_err(|error| app.refused(error))?;
-    draft(State(app), none).await
+    draft(State(app), Params(params)).await
 }
 
 /// Clear the staged changes.
@@ -91,16 +117,18 @@ pub async fn clear(
 #[utoipa::path(
     post,
     path = PLAN_APPLY_PATH,
+    params(DraftParams),
     request_body = ApplyRequest,
     responses((status = 200, description = "The plan has started", body = PlanAnswer))
 )]
 pub async fn apply(
     State(app): State<Arc<App>>,
-    _: Params<NoParams>,
+    Params(params): Params<DraftParams>,
     Deadline(deadline): Deadline,
     Json(ApplyRequest { base_epoch, digest }): Json<ApplyRequest>,
 ) -> Reply<PlanAnswer> {
-    let plan = commands::apply(app.admin(), base_epoch, &digest, deadline).await;
+    let plan =
+        commands::apply(app.admin(), base_epoch, &digest, params.disk_rule(), deadline).await;
     Ok(Json(PlanAnswer { plan: plan.map_err(|error| app.refused(error))?.get() }))
 }
 
@@ -250,7 +278,7 @@ pub async fn configure(
         super::databases::require_unused(&app, deadline).await?;
     }
     let change = SettingsChange {
-        copy_bytes_per_second,
+        copy_bytes_per_second: copy_bytes_per_second.map(usable_rate),
         moves_per_node,
         grace_ms,
         repair_after_ms,
@@ -262,6 +290,18 @@ pub async fn configure(
     let changed = commands::configure(app.admin(), change, deadline).await;
     changed.map_err(|error| app.refused(error))?;
     settings(State(app), none).await
+}
+
+/// Raises a transfer rate at which no plan would ever finish. 0 pauses transfers.
+fn usable_rate(rate: u64) -> u64 {
+    if !(1..COPY_BYTES_PER_SECOND_MIN).contains(&rate) {
+        return rate;
+    }
+    tracing::warn!(
+        "raised copy_bytes_per_second from {rate} bytes to 1MiB, because the minimum is 1KiB: if the \
+         unit is missing, run `kvctl migrate throttle --bytes-per-second {rate}MiB`"
+    );
+    COPY_BYTES_PER_SECOND_RAISED
 }
 
 /// Rejects an election timeout that nodes would not use.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use axum::extract::{FromRequest, Request, State};
 use axum::response::{IntoResponse, Response};
@@ -22,7 +23,8 @@ use kvcore::partition::{
 };
 use kvcore::{Level, Version};
 use placement::share_tag;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::timeout;
 
 use super::key_params::{TimeoutHeader, WriteHeaders};
 use super::read_turns::ReadTurns;
@@ -30,11 +32,12 @@ use super::writes::{TtlWord, not_taken, once_of, problem_of, require_writes, ttl
 use crate::frontend::auth::{Caller, Need};
 use crate::frontend::quotas::Share;
 use crate::frontend::rejection::{Refusal, of_request, refuse, too_many};
+use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
-use crate::http::server::extract::{Deadline, NoParams, Params, json};
+use crate::http::server::extract::{Deadline, NoParams, Params, json_with_share};
 use crate::http::server::responses;
 use crate::http::server::values::{bytes_of, text_or_base64};
-use crate::router::RequestOptions;
+use crate::router::{RequestOptions, Served};
 use crate::rpc::error::RequestError;
 
 /// A batch, which may be longer than other documents.
@@ -42,6 +45,8 @@ use crate::rpc::error::RequestError;
 pub struct Batch {
     request: BatchRequest,
     once: Option<Once>,
+    /// Its share of the request buffer.
+    body: Share,
 }
 
 impl FromRequest<Arc<App>> for Batch {
@@ -59,8 +64,8 @@ impl FromRequest<Arc<App>> for Batch {
             return Err(refuse(ProblemCode::MalformedCondition, detail));
         }
         let once = once_of(app, headers)?;
-        let request = json(request, app, BATCH_BYTES_MAX).await?;
-        Ok(Self { request, once })
+        let (request, body) = json_with_share(request, app, BATCH_BYTES_MAX).await?;
+        Ok(Self { request, once, body })
     }
 }
 
@@ -82,7 +87,7 @@ pub async fn batch(
     caller: Caller,
     headers: HeaderMap,
     extensions: Extensions,
-    Batch { request, once }: Batch,
+    Batch { request, once, mut body }: Batch,
 ) -> Result<Response, Refusal> {
     // The time for it runs from here, where it is complete.
     let Deadline(deadline) = Deadline::of(&headers, app.limits())?;
@@ -106,15 +111,19 @@ pub async fn batch(
         writes.push(write);
     }
     let answers = &app.quotas_of(&extensions).answers;
-    let mut share = answers.take(0).ok_or_else(too_many)?;
+    body.shrink_to(writes.iter().map(Write::size).sum());
     if !request.atomic {
-        let (mut results, share) = one_by_one(&app, writes, options, share).await;
+        let reads = writes.iter().filter(|write| write.action == Action::Read).count();
+        let memory = ResponseMemory::new(answers, app.limits(), reads, deadline);
+        let mut results = one_by_one(&app, writes, options, body, &memory).await;
+        let share = memory.into_share().unwrap_or_else(|| answers.empty_share());
         let epoch = app.service().epoch();
         for problem in results.iter_mut().filter_map(|result| result.problem.as_mut()) {
             problem.epoch = problem.epoch.max(epoch);
         }
         return Ok(responses::document(&BatchAnswer { results }, share));
     }
+    let mut share = answers.empty_share();
     let (settled, is_repeat) = together(&app, writes, options, &mut share).await?;
     let mut answer = match settled {
         Ok(results) => responses::document(&BatchAnswer { results }, share),
@@ -189,20 +198,21 @@ async fn one_by_one(
     app: &App,
     writes: Vec<Write>,
     options: RequestOptions,
-    share: Share,
-) -> (Vec<OpResult>, Share) {
+    body: Share,
+    memory: &ResponseMemory<'_>,
+) -> Vec<OpResult> {
     let mut by_key: BTreeMap<Bytes, Vec<(usize, Write)>> = BTreeMap::new();
     let count = writes.len();
     for (place, write) in writes.into_iter().enumerate() {
         by_key.entry(write.key.clone()).or_default().push((place, write));
     }
-    let room = Room::new(share, by_key.len());
+    let room = Room::new(body, memory, by_key.len());
     let keys = by_key.into_values().map(|ops| in_turn(app, ops, options, &room));
     let mut results = vec![OpResult::default(); count];
     for (place, result) in join_all(keys).await.into_iter().flatten() {
         results[place] = result;
     }
-    (results, room.answers.into_inner().unwrap_or_else(PoisonError::into_inner))
+    results
 }
 
 /// Executes the operations on one key.
@@ -210,9 +220,10 @@ async fn in_turn(
     app: &App,
     ops: Vec<(usize, Write)>,
     options: RequestOptions,
-    room: &Room,
+    room: &Room<'_>,
 ) -> Vec<(usize, OpResult)> {
     let mut results = Vec::with_capacity(ops.len());
+    let bytes: usize = ops.iter().map(|(_, op)| op.size()).sum();
     let mut ops = VecDeque::from(ops);
     let mut open = None;
     loop {
@@ -226,7 +237,10 @@ async fn in_turn(
         }
         let (places, writes) = next_run(&mut ops, knows_fourth(app));
         let told = match (open, &writes[..]) {
-            (_, []) => return results,
+            (_, []) => {
+                room.release(bytes);
+                return results;
+            }
             (Some(code), _) => vec![left_out(code); places.len()],
             (None, [read]) if read.action == Action::Read => {
                 let partition = app.service().view().map(|view| view.ring.partition_of(&read.key));
@@ -271,26 +285,31 @@ fn knows_fourth(app: &App) -> bool {
 const WRITE_BYTES_MAX: usize = 2 << 20;
 
 /// Room for the values that a batch reads, and how much it does at a time.
-struct Room {
+struct Room<'a> {
     bytes: AtomicUsize,
     reads: ReadTurns,
     written: Semaphore,
-    /// What the values read take of the memory that all answers have.
-    answers: Mutex<Share>,
+    /// The request buffer's share for the operations that have not finished.
+    body: Mutex<Share>,
+    response: &'a ResponseMemory<'a>,
 }
 
-impl Room {
-    fn new(answers: Share, keys: usize) -> Self {
+impl<'a> Room<'a> {
+    fn new(body: Share, response: &'a ResponseMemory<'a>, keys: usize) -> Self {
         Self {
             bytes: AtomicUsize::new(BATCH_BYTES_MAX),
             reads: ReadTurns::new(keys),
             written: Semaphore::new(WRITE_BYTES_MAX),
-            answers: Mutex::new(answers),
+            body: Mutex::new(body),
+            response,
         }
     }
 
-    fn hold(&self, read: OpResult) -> OpResult {
-        held(read, &mut self.answers.lock().unwrap_or_else(PoisonError::into_inner))
+    /// Releases the memory of finished operations, so that one slow key does not hold that of the whole batch.
+    fn release(&self, bytes: usize) {
+        let mut body = self.body.lock().unwrap_or_else(PoisonError::into_inner);
+        let rest = body.count().saturating_sub(bytes);
+        body.shrink_to(rest);
     }
 
     /// Takes room for a value. Once there is too little for one, there is none any more.
@@ -304,19 +323,34 @@ impl Room {
 
 /// What was read, if there is memory for it until the client takes it.
 fn held(read: OpResult, answers: &mut Share) -> OpResult {
-    let bytes = [&read.value, &read.value_b64].into_iter().flatten().map(String::len).sum();
-    if answers.grow(bytes) { read } else { failure(too_many().into_problem()) }
+    let bytes: usize = [&read.value, &read.value_b64].into_iter().flatten().map(String::len).sum();
+    let total = answers.count() + bytes;
+    if answers.overdraw_to(total) { read } else { failure(too_many().into_problem()) }
 }
 
-async fn read(app: &App, key: Bytes, options: RequestOptions, room: &Room) -> OpResult {
+async fn read(app: &App, key: Bytes, options: RequestOptions, room: &Room<'_>) -> OpResult {
     if !room.take(0) {
         return told(WriteResult::Unread, false);
     }
-    match app.service().read(key, Consistency::Linearizable, options).await {
+    let size = |served: &Result<Served<Option<Record>>, RequestError>| match served {
+        // A value that is too large for the batch is dropped below.
+        Ok(Served { value: Some(record), .. })
+            if record.value.len() <= room.bytes.load(Ordering::Relaxed) =>
+        {
+            Some(record.value.len())
+        }
+        Err(RequestError::Overloaded) => None,
+        Ok(_) | Err(_) => Some(0),
+    };
+    let get = || app.service().read(key.clone(), Consistency::Linearizable, options);
+    let Some(served) = room.response.read(get, size).await else {
+        return failure(too_many().into_problem());
+    };
+    match served {
         Ok(served) if served.value.as_ref().is_some_and(|it| !room.take(it.value.len())) => {
             told(WriteResult::Unread, false)
         }
-        Ok(served) => room.hold(found(served.value)),
+        Ok(served) => found(served.value),
         Err(error) => failure(failed(app, error, false)),
     }
 }
@@ -326,11 +360,11 @@ async fn write(
     app: &App,
     writes: Vec<Write>,
     options: RequestOptions,
-    room: &Room,
+    room: &Room<'_>,
 ) -> Vec<OpResult> {
     let bytes: usize = writes.iter().map(Write::size).sum();
     let bytes = u32::try_from(bytes.min(WRITE_BYTES_MAX)).expect("it is a small number");
-    let mut turn = room.written.acquire_many(bytes).await.expect("it is never closed");
+    let turn = room.written.acquire_many(bytes).await.expect("it is never closed");
     let (count, is_once) = (writes.len(), writes.iter().any(|write| write.once.is_some()));
     let command = command_of(writes);
     if let Err(refusal) = app.require_level(command.since(), "this operation") {
@@ -338,13 +372,11 @@ async fn write(
     }
     // What it leads to only the leader knows: if that is too much beside the rest of the batch, it may pass alone.
     let again = (!command.rewritten_keys().is_empty()).then(|| command.clone());
-    let mut served = app.service().write(command, options).await;
+    let mut served = write_with(turn, app, command, options).await;
     if let (Err(RequestError::Overloaded), Some(command)) = (&served, again) {
-        drop(turn);
-        turn = room.written.acquire_many(WRITE_BYTES_MAX as u32).await.expect("it is never closed");
-        served = app.service().write(command, options).await;
+        let all = room.written.acquire_many(WRITE_BYTES_MAX as u32).await;
+        served = write_with(all.expect("it is never closed"), app, command, options).await;
     }
-    drop(turn);
     match served.map(|served| served.value) {
         Ok(WriteOutcome::Series(outcomes)) if outcomes.len() == count => {
             outcomes.into_iter().map(result_of).collect()
@@ -352,6 +384,25 @@ async fn write(
         Ok(outcome) => vec![result_of(outcome); count],
         Err(error) => vec![failure(failed(app, error, is_once)); count],
     }
+}
+
+/// Executes a write. A large write keeps its turn for at most half of the remaining time, so that a partition without a
+/// leader does not fail the batch's other writes.
+async fn write_with(
+    turn: SemaphorePermit<'_>,
+    app: &App,
+    command: Command,
+    options: RequestOptions,
+) -> Result<Served<WriteOutcome>, RequestError> {
+    let mut write = app.service().write(command, options);
+    if turn.num_permits() >= WRITE_BYTES_MAX / Limits::BATCH_MAX {
+        let half = options.deadline.saturating_duration_since(Instant::now()) / 2;
+        if let Ok(served) = timeout(half, &mut write).await {
+            return served;
+        }
+        drop(turn);
+    }
+    write.await
 }
 
 /// What the first release knows needs no later one.

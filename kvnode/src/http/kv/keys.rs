@@ -11,7 +11,7 @@ use http::header::{
     ALLOW, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, HeaderValue, X_CONTENT_TYPE_OPTIONS,
 };
 use http::request::Parts;
-use http::{Extensions, Method, StatusCode};
+use http::{Method, StatusCode};
 use kvapi::headers::{
     CONTENT_TYPE_DEFAULT, KV_CONSISTENCY, KV_EXPIRES_AT, KV_IDEMPOTENT_REPLAY, KV_PARTITION,
     KV_RING_EPOCH, KV_SERVED_BY, KV_STALENESS_MS,
@@ -30,12 +30,13 @@ use super::key_params::{
 };
 use super::writes::{TtlWord, not_taken, once_of, problem_of, require_writes, ttl_of};
 use crate::frontend::auth::{Caller, Need};
-use crate::frontend::rejection::{Refusal, of_body, of_request, refuse};
+use crate::frontend::rejection::{Refusal, of_body, of_request, refuse, too_many};
+use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
 use crate::http::server::body::{RequestBody, WholeBody, read};
 use crate::http::server::extract::{NoParams, parameters};
 use crate::http::server::problem::{method_not_allowed, of_key};
-use crate::http::server::responses::counted;
+use crate::http::server::responses::admitted;
 use crate::http::server::values::{decimal, etag};
 use crate::router::Served;
 use crate::rpc::error::RequestError;
@@ -110,7 +111,19 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal> {
     };
     let ReadConditions { required, known } = ReadConditions::of(&head.headers)?;
     let options = options(app, head)?;
-    let served = app.service().read(key, consistency, options).await;
+    let quota = &app.quotas_of(&head.extensions).answers;
+    let memory = ResponseMemory::new(quota, app.limits(), 1, options.deadline);
+    let size = |served: &Result<Served<Option<Record>>, RequestError>| match served {
+        Ok(Served { value: Some(record), .. })
+            if head.method == Method::GET && !known.contains(record.version.get()) =>
+        {
+            Some(record.value.len())
+        }
+        Err(RequestError::Overloaded) => None,
+        Ok(_) | Err(_) => Some(0),
+    };
+    let get = || app.service().read(key.clone(), consistency, options);
+    let served = memory.read(get, size).await.ok_or_else(too_many)?;
     let served = served.map_err(|error| failed(app, error))?;
     let (record, origin) = taken(served);
     let mut answer = match record {
@@ -124,7 +137,7 @@ async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal> {
             answer.headers_mut().insert(ETAG, etag(record.version.get()));
             answer
         }
-        Some(record) => found(app, &head.extensions, record)?,
+        Some(record) => found(app, head, record, memory)?,
     };
     let headers = answer.headers_mut();
     if consistency == Consistency::Stale {
@@ -298,7 +311,7 @@ async fn change(
 async fn value_of(app: &App, head: &Parts, body: &mut RequestBody) -> Result<WholeBody, Refusal> {
     let limits = app.limits();
     let quota = &app.quotas_of(&head.extensions).bodies;
-    read(body, limits.value_bytes_max, quota, limits).await.map_err(of_body)
+    read(body, head.version, limits.value_bytes_max, quota, limits).await.map_err(of_body)
 }
 
 fn lifetime(ttl: Option<&str>, word: TtlWord) -> Result<Lifetime, Refusal> {
@@ -397,13 +410,23 @@ fn placed(problem: Problem, origin: &Served<()>) -> Response {
 }
 
 /// The answer to a read that found a value.
-fn found(app: &App, extensions: &Extensions, record: Record) -> Result<Response, Refusal> {
+fn found(
+    app: &App,
+    head: &Parts,
+    record: Record,
+    memory: ResponseMemory<'_>,
+) -> Result<Response, Refusal> {
     let content_type = match record.content_type.map(HeaderValue::try_from) {
         Some(Ok(content_type)) => content_type,
         // A stored type was a header value once; this is for one that no longer is.
         None | Some(Err(_)) => HeaderValue::from_static(CONTENT_TYPE_DEFAULT),
     };
-    let mut answer = Response::new(Body::from(counted(app, extensions, record.value)?));
+    let value = match head.method {
+        // Only its length is sent.
+        Method::HEAD => record.value,
+        _ => admitted(app, &head.extensions, record.value, memory)?,
+    };
+    let mut answer = Response::new(Body::from(value));
     let headers = answer.headers_mut();
     headers.reserve(ANSWER_HEADERS_MAX);
     headers.insert(CONTENT_TYPE, content_type);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Instant;
 
 use axum::body::Body;
 use axum::extract::State;
@@ -22,10 +23,11 @@ use utoipa::IntoParams;
 
 use super::key_params::TimeoutHeader;
 use crate::frontend::auth::{Caller, Need};
-use crate::frontend::rejection::{Refusal, of_request, refuse};
+use crate::frontend::rejection::{Refusal, of_request, refuse, too_many};
+use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Params};
-use crate::http::server::responses::counted;
+use crate::http::server::responses::admitted;
 use crate::http::server::values::{bytes_of, text_or_base64};
 use crate::rpc::listing::KeyRange;
 
@@ -92,10 +94,27 @@ pub async fn scan(
         keys_only: params.keys_only,
     };
     caller.require(Need::Read(&range.prefix))?;
-    let keys_only = range.keys_only;
     let skipped = params.skip_partitions.as_deref().map(partitions_of).transpose()?;
-    let listed =
-        app.service().list(range, params.order, skipped.unwrap_or_default(), deadline).await;
+    let (order, skipped) = (params.order, skipped.unwrap_or_default());
+    let quota = &app.quotas_of(&extensions).answers;
+    let memory = ResponseMemory::new(quota, app.limits(), 1, deadline);
+    let read = || page(&app, range.clone(), order, skipped.clone(), deadline);
+    let size = |json: &Result<Bytes, Refusal>| Some(json.as_ref().map_or(0, Bytes::len));
+    let json = memory.read(read, size).await.ok_or_else(too_many)??;
+    let body = Body::from(admitted(&app, &extensions, json, memory)?);
+    Ok(([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response())
+}
+
+/// Reads a page, and encodes it as JSON.
+async fn page(
+    app: &App,
+    range: KeyRange,
+    order: ScanOrder,
+    skipped: BTreeSet<PartitionId>,
+    deadline: Instant,
+) -> Result<Bytes, Refusal> {
+    let keys_only = range.keys_only;
+    let listed = app.service().list(range, order, skipped, deadline).await;
     let listed = listed.map_err(|error| of_request(error, app.service().view().as_deref()))?;
     let (next, next_b64) = match listed.records.last() {
         Some((last, _)) if listed.more => text_or_base64(last),
@@ -104,8 +123,7 @@ pub async fn scan(
     let item = |(key, record): (Bytes, Record)| item(&key, record, keys_only);
     let page = ScanPage { items: listed.records.into_iter().map(item).collect(), next, next_b64 };
     let json = serde_json::to_vec(&page).expect("a page has only strings and numbers");
-    let body = Body::from(counted(&app, &extensions, json.into())?);
-    Ok(([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response())
+    Ok(json.into())
 }
 
 fn partitions_of(list: &str) -> Result<BTreeSet<PartitionId>, Refusal> {

@@ -13,11 +13,12 @@ use futures_util::stream;
 use http::Extensions;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
 use kvapi::schemas::Base64;
-use kvapi::watch::{CONTENT_TYPE_EVENTS, EventKind, KeyChange, Progress, WATCH_PATH};
+use kvapi::watch::{
+    CONTENT_TYPE_EVENTS, EventKind, KV_TOKEN_UNCHECKED, KeyChange, Progress, WATCH_PATH,
+};
 use kvapi::{Problem, ProblemCode};
 use kvcore::Level;
-use kvcore::partition::{Change, KeyEvent};
-use placement::PartitionId;
+use kvcore::partition::Change;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch::Receiver;
 use tokio::time::{Sleep, sleep};
@@ -32,8 +33,10 @@ use crate::http::server::body::read;
 use crate::http::server::extract::{Deadline, Params};
 use crate::http::server::values::text_or_base64;
 use crate::http::server::watchdog::OpenRequest;
-use crate::router::{Consistency, RequestOptions};
-use crate::watch::{Interest, Notice, Position, WatchError, Watching, encode_anchor};
+use crate::watch::{
+    Interest, Item, Notice, Position, Unavailable, ValueField, WatchError, Watching, Window,
+    encode_anchor,
+};
 
 /// Longest token in a body: one of 4096 partitions has some 50 KiB at the most.
 const TOKEN_BYTES_MAX: usize = 64 << 10;
@@ -117,6 +120,7 @@ pub async fn watch_from(
     Deadline(deadline): Deadline,
     caller: Caller,
     extensions: Extensions,
+    version: http::Version,
     Params(params): Params<WatchParams>,
     mut body: Body,
 ) -> Result<Response, Refusal> {
@@ -126,7 +130,8 @@ pub async fn watch_from(
     }
     let interest = interest_of(&params, &caller)?;
     let quota = &app.quotas_of(&extensions).bodies;
-    let whole = read(&mut body, TOKEN_BYTES_MAX, quota, app.limits()).await.map_err(of_body)?;
+    let whole =
+        read(&mut body, version, TOKEN_BYTES_MAX, quota, app.limits()).await.map_err(of_body)?;
     let token = std::str::from_utf8(&whole.bytes).map_err(|_| no_token())?;
     let token = Some(token.trim().to_owned()).filter(|token| !token.is_empty());
     let wanted = Wanted { interest, token, values: params.values };
@@ -170,9 +175,14 @@ async fn begin(
     let stopping = app.stopping();
     let beat = Beat::new();
     let open = extensions.get::<Arc<OpenRequest>>().cloned();
-    let telling = Telling {
+    let window = watching.window();
+    let unchecked = watching.has_unchecked_token().then_some([(KV_TOKEN_UNCHECKED, "true")]);
+    // Boxed, since the stream moves its state for each frame.
+    let body = Box::new(EventStream {
         app,
         watching,
+        window,
+        unfinished: None,
         stopping,
         values,
         beat,
@@ -180,11 +190,11 @@ async fn begin(
         prefix,
         _place: place,
         _open: open,
-    };
-    let events = stream::unfold(telling, async |mut telling| {
-        let text = telling.next().await?;
-        let may_know = telling.caller.may_still(&telling.app, Need::Read(&telling.prefix));
-        may_know.then_some((Ok::<_, Infallible>(text), telling))
+    });
+    let events = stream::unfold(body, async |mut body| {
+        let frame = body.next().await?;
+        let may_know = body.caller.may_still(&body.app, Need::Read(&body.prefix));
+        may_know.then_some((Ok::<_, Infallible>(frame), body))
     });
     let headers = [
         (CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE_EVENTS)),
@@ -192,7 +202,7 @@ async fn begin(
         // Without this, nginx holds events back until its buffer is full.
         (http::HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no")),
     ];
-    Ok((headers, Body::from_stream(events)).into_response())
+    Ok((headers, unchecked, Body::from_stream(events)).into_response())
 }
 
 fn no_token() -> Refusal {
@@ -246,10 +256,13 @@ impl Beat {
     }
 }
 
-/// An answer that goes on.
-struct Telling {
+/// The body of a response.
+struct EventStream {
     app: Arc<App>,
     watching: Watching,
+    window: Window,
+    /// The large value that is being sent, and the rest of its event.
+    unfinished: Option<(ValueField, Vec<u8>)>,
     stopping: Receiver<bool>,
     values: bool,
     beat: Beat,
@@ -260,61 +273,80 @@ struct Telling {
     _open: Option<Arc<OpenRequest>>,
 }
 
-impl Telling {
-    /// The next event as text; none once the node is about to stop, or the watcher has to begin anew.
+impl EventStream {
+    /// The next frame; none once the node is about to stop, or the watcher has to resume.
     async fn next(&mut self) -> Option<Bytes> {
-        let notice = tokio::select! {
-            biased;
-            _ = self.stopping.wait_for(|is_stopping| *is_stopping) => return None,
-            notice = self.watching.next() => notice?,
-            () = self.beat.next() => return Some(Bytes::from_static(COMMENT)),
-        };
-        match notice {
-            Notice::Progress(token) => {
-                let text = text(EventKind::Progress, &Progress { token: (*token).to_owned() });
-                Some(format!("id: {token}\n{text}").into())
+        self.window.ready().await;
+        if let Some((mut value, tail)) = self.unfinished.take() {
+            if value.is_complete() {
+                return Some(self.window.send(tail));
             }
-            Notice::Event { partition, event, anchor } => {
-                self.about(partition, &event, anchor.map(|it| encode_anchor(partition, it))).await
+            // Clients discard an incomplete event, and receive it again when they resume.
+            let chunk = self.watching.next_chunk(&mut value).await.ok()?;
+            let frame = self.window.send_chunks(chunk, std::iter::from_fn(|| value.next_cached()));
+            self.unfinished = Some((value, tail));
+            return Some(frame);
+        }
+        loop {
+            let notice = tokio::select! {
+                biased;
+                _ = self.stopping.wait_for(|is_stopping| *is_stopping) => return None,
+                notice = self.watching.next() => notice?,
+                () = self.beat.next() => return Some(Bytes::from_static(COMMENT)),
+            };
+            match notice {
+                Notice::Progress(token) => {
+                    let data = json(&Progress { token: (*token).to_owned() });
+                    let kind = EventKind::Progress.as_str();
+                    let parts = ["id: ", &*token, "\nevent: ", kind, "\ndata: ", &*data, "\n\n"];
+                    return Some(self.window.send(parts.concat().into_bytes()));
+                }
+                Notice::Event(item) => match self.begin_event(&item).await {
+                    Ok(frame) => return Some(self.window.send(frame)),
+                    Err(Unavailable) => self.watching.postpone(&item),
+                },
             }
         }
     }
 
-    async fn about(
-        &self,
-        partition: PartitionId,
-        event: &KeyEvent,
-        anchor: Option<String>,
-    ) -> Option<Bytes> {
-        let kind = match event.change {
-            Change::Put => EventKind::Put,
-            Change::Deleted => EventKind::Delete,
-            Change::Expired => EventKind::Expire,
-            Change::Touched => EventKind::Touch,
-            Change::ReadOnly => EventKind::ReadOnly,
-        };
-        let (value, value_b64) = match self.values && kind == EventKind::Put {
-            true => self.value_of(event).await?,
-            false => (None, None),
-        };
-        let (key, key_b64) = text_or_base64(&event.key);
-        let (partition, version) = (partition.get(), event.version.get());
-        let change = KeyChange { key, key_b64, partition, version, value, value_b64, anchor };
-        Some(text(kind, &change).into())
-    }
-
-    /// The value that a key was given, if it still has it. None if that cannot be told: then the watcher asks again.
-    async fn value_of(&self, event: &KeyEvent) -> Option<(Option<String>, Option<String>)> {
-        let deadline = Instant::now() + self.app.limits().request_timeout;
-        let options = RequestOptions { direct: false, deadline };
-        let service = self.app.service();
-        let read = service.read(event.key.clone(), Consistency::Linearizable, options).await;
-        let record = read.ok()?.value.filter(|record| record.version == event.version);
-        Some(record.map_or((None, None), |record| text_or_base64(&record.value)))
+    /// The first frame of an event, which is all of it unless its value is large.
+    async fn begin_event(&mut self, item: &Item) -> Result<Vec<u8>, Unavailable> {
+        let (head, tail) = around_value(item);
+        if !self.values || item.event.change != Change::Put {
+            return Ok([head, tail].concat());
+        }
+        let mut value = self.watching.value(item);
+        let chunk = self.watching.next_chunk(&mut value).await?;
+        if value.is_complete() {
+            return Ok([&head[..], &chunk[..], &tail[..]].concat());
+        }
+        self.unfinished = Some((value, tail));
+        Ok([&head[..], &chunk[..]].concat())
     }
 }
 
-fn text(kind: EventKind, data: &impl Serialize) -> String {
-    let data = serde_json::to_string(data).expect("an event has only strings and numbers");
-    format!("event: {}\ndata: {data}\n\n", kind.as_str())
+/// The text of an event before and after the field with its value.
+fn around_value(Item { partition, event, anchor, source: _ }: &Item) -> (Vec<u8>, Vec<u8>) {
+    let kind = match event.change {
+        Change::Put => EventKind::Put,
+        Change::Deleted => EventKind::Delete,
+        Change::Expired => EventKind::Expire,
+        Change::Touched => EventKind::Touch,
+        Change::ReadOnly => EventKind::ReadOnly,
+    };
+    let (key, key_b64) = text_or_base64(&event.key);
+    let (number, version) = (partition.get(), event.version.get());
+    let data =
+        json(&KeyChange { key, key_b64, partition: number, version, ..KeyChange::default() });
+    let fields = data.strip_suffix('}').expect("a struct is a JSON object");
+    let head = format!("event: {}\ndata: {fields}", kind.as_str());
+    let tail = match anchor {
+        Some(anchor) => format!(",\"anchor\":\"{}\"}}\n\n", encode_anchor(*partition, *anchor)),
+        None => "}\n\n".to_owned(),
+    };
+    (head.into_bytes(), tail.into_bytes())
+}
+
+fn json(data: &impl Serialize) -> String {
+    serde_json::to_string(data).expect("an event has only strings and numbers")
 }

@@ -6,10 +6,11 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Instant;
 
 use bytes::Bytes;
-use http::header;
 use http::request::Parts;
+use http::{Version, header};
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::timeout;
@@ -84,12 +85,13 @@ impl Drop for RequestBody {
     }
 }
 
-/// Reads a body to its end.
+/// Reads a body to its end. Over HTTP/1, a large body waits for memory for up to the request timeout.
 ///
 /// # Errors
 /// [`BodyError`].
 pub async fn read<B: Body<Data = Bytes> + Unpin>(
     body: &mut B,
+    version: Version,
     bytes_max: usize,
     quota: &Arc<Quota>,
     limits: &ClientLimits,
@@ -104,11 +106,14 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
     };
     let length_max = declared.unwrap_or(bytes_max);
     let reserved = BYTES_AT_FIRST.min(length_max);
-    let mut share = quota.take(reserved).ok_or(BodyError::Overloaded)?;
+    let mut share = quota.empty_share();
+    if !share.try_resize(reserved) {
+        share = wait_for_memory(quota, reserved, limits).await?;
+    }
     let mut bytes = Vec::with_capacity(reserved);
     let mut pieces = Pieces::new(limits);
     while !body.is_end_stream() {
-        let Some(piece) = next_piece(&mut pieces, body).await? else { break };
+        let Some(piece) = next_piece(&mut pieces, body, &share).await? else { break };
         let length = bytes.len() + piece.len();
         if length > bytes_max {
             return Err(too_large);
@@ -117,27 +122,46 @@ pub async fn read<B: Body<Data = Bytes> + Unpin>(
             // Once a good part of it is there, the rest is likely to follow.
             let growth = if length >= length_max / 8 { length_max } else { bytes.capacity() * 2 };
             let capacity = length.max(growth).min(length_max);
-            if !share.grow(capacity - bytes.capacity()) {
-                return Err(BodyError::Overloaded);
+            if capacity > share.count() && !share.try_resize(capacity) {
+                // The unread data of a waiting HTTP/2 stream would fill the connection's flow control window, and stall
+                // the streams whose memory it waits for.
+                if version != Version::HTTP_2 {
+                    // Bodies that kept a part while they waited for the rest could deadlock.
+                    share.shrink_to(0);
+                    share = wait_for_memory(quota, length_max, limits).await?;
+                } else if !share.grow(capacity - share.count()) {
+                    return Err(BodyError::Overloaded);
+                }
             }
             bytes.reserve_exact(capacity - bytes.len());
         }
         bytes.extend_from_slice(&piece);
     }
+    share.shrink_to(bytes.len());
     Ok(WholeBody { bytes: Bytes::from(bytes.into_boxed_slice()), share })
+}
+
+async fn wait_for_memory(
+    quota: &Arc<Quota>,
+    bytes: usize,
+    limits: &ClientLimits,
+) -> Result<Share, BodyError> {
+    let deadline = Instant::now() + limits.request_timeout;
+    quota.reserve(bytes, deadline).await.ok_or(BodyError::Overloaded)
 }
 
 async fn next_piece<B: Body<Data = Bytes> + Unpin>(
     pieces: &mut Pieces,
     body: &mut B,
+    share: &Share,
 ) -> Result<Option<Bytes>, BodyError> {
     loop {
-        match timeout(pieces.patience(), body.frame()).await {
-            Err(_) => return Err(BodyError::TooSlow),
-            Ok(None) => return Ok(None),
-            Ok(Some(Err(_))) => return Err(BodyError::Broken),
+        match pieces.next_piece(body.frame(), Some(share)).await {
+            None => return Err(BodyError::TooSlow),
+            Some(None) => return Ok(None),
+            Some(Some(Err(_))) => return Err(BodyError::Broken),
             // Trailers carry nothing that this API knows.
-            Ok(Some(Ok(frame))) => {
+            Some(Some(Ok(frame))) => {
                 if let Ok(piece) = frame.into_data() {
                     pieces.note(piece.len());
                     return Ok(Some(piece));
@@ -153,5 +177,26 @@ async fn drain(mut incoming: Incoming) {
         && let Some(Ok(frame)) = incoming.frame().await
     {
         drained += frame.data_ref().map_or(0, |piece| piece.len() as u64);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use http_body_util::Full;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_http2_body_does_not_wait_for_memory() {
+        const MIB: usize = 1 << 20;
+        let (quota, limits) = (Quota::new(MIB), ClientLimits::default());
+        let _full = quota.take(MIB).unwrap();
+        let result = |version| {
+            let mut body = Full::new(Bytes::from(vec![0_u8; MIB]));
+            read(&mut body, version, MIB, &quota, &limits).now_or_never()
+        };
+        assert!(result(Version::HTTP_11).is_none());
+        assert!(matches!(result(Version::HTTP_2), Some(Err(BodyError::Overloaded))));
     }
 }

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use axum::response::Response;
 use http::header::{CONNECTION, CONTENT_LENGTH, HeaderValue};
 use http::{Method, Request, Version};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
@@ -25,10 +25,11 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use super::app::App;
 use super::dispatch::{Arrival, HttpServer};
 use super::slots::{Place, Slots};
+use super::slow_readers;
 use super::watchdog::{Activity, Verdict, Watchdog, Watched};
 use crate::frontend::accept::{enter, farewell, pause_after, raised};
 use crate::frontend::limits::{
-    FAREWELL, HEAD_BYTES_MAX, REFUSALS_AT_ONCE_MAX, STREAMS_PER_CONNECTION_MAX,
+    FAREWELL, HEAD_BYTES_MAX, LARGE_ANSWER_BYTES, REFUSALS_AT_ONCE_MAX, STREAMS_PER_CONNECTION_MAX,
 };
 use crate::frontend::quotas::{ConnectionQuotas, Quota};
 use crate::frontend::rejection::refuse;
@@ -214,6 +215,11 @@ async fn connection(
             if is_last {
                 answer.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
+            if answer.body().size_hint().lower() >= LARGE_ANSWER_BYTES as u64
+                || arrival.quotas.response_bytes() >= LARGE_ANSWER_BYTES
+            {
+                open.note_large_response();
+            }
             drop(open);
             Ok::<_, Infallible>(answer)
         }
@@ -226,6 +232,7 @@ async fn connection(
         }
     });
     let mut connection = pin!(builder.serve_connection(io, service));
+    let mut stalled = pin!(slow_readers::stalled(app, &activity, &arrival.quotas));
     let mut is_ending = false;
     loop {
         tokio::select! {
@@ -249,6 +256,11 @@ async fn connection(
                     return;
                 }
             },
+            () = &mut stalled => {
+                app.metrics().http.note_closed(Closed::Stalled);
+                tracing::debug!("closed a connection whose unread responses held up other requests");
+                return;
+            }
             () = leave.notified(), if !is_ending => {
                 app.metrics().http.note_closed(Closed::Idle);
                 is_ending = true;

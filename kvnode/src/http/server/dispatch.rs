@@ -234,7 +234,7 @@ fn memory_for_headers(app: &App, head: &Parts) -> Result<Option<Share>, Refusal>
         return Ok(None);
     }
     let bytes = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
-    let share = app.quotas_of(&head.extensions).bodies.take(bytes);
+    let share = app.quotas_of(&head.extensions).bodies.try_reserve(bytes);
     share.map(Some).ok_or_else(|| of_body(BodyError::Overloaded))
 }
 

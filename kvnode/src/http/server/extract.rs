@@ -21,6 +21,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::app::App;
 use super::body::read;
 use crate::frontend::limits::{ClientLimits, JSON_BYTES_MAX};
+use crate::frontend::quotas::Share;
 use crate::frontend::rejection::{Refusal, of_body, refuse};
 use crate::runtime::clock::parse_duration;
 
@@ -131,6 +132,15 @@ pub async fn json<T: DeserializeOwned>(
     app: &App,
     bytes_max: usize,
 ) -> Result<T, Refusal> {
+    Ok(json_with_share(request, app, bytes_max).await?.0)
+}
+
+/// As [`json`], with the document's share of the request buffer.
+pub async fn json_with_share<T: DeserializeOwned>(
+    request: Request,
+    app: &App,
+    bytes_max: usize,
+) -> Result<(T, Share), Refusal> {
     // Pages of other sites can send any other type without being asked who they are. So every `POST` of an operator takes
     // a document, if only an empty one.
     if !is_json(request.headers()) {
@@ -139,17 +149,19 @@ pub async fn json<T: DeserializeOwned>(
     }
     let (head, mut body) = request.into_parts();
     let quota = &app.quotas_of(&head.extensions).bodies;
-    let whole = read(&mut body, bytes_max, quota, app.limits()).await.map_err(of_body)?;
+    let whole =
+        read(&mut body, head.version, bytes_max, quota, app.limits()).await.map_err(of_body)?;
     // serde takes an array as well, for the fields in their order.
     let is_object = whole.bytes.trim_ascii_start().starts_with(b"{");
     if !is_object {
         return Err(refuse(ProblemCode::MalformedRequest, "the body must be a JSON object"));
     }
-    serde_json::from_slice(&whole.bytes).map_err(|error| {
+    let document = serde_json::from_slice::<T>(&whole.bytes).map_err(|error| {
         let place = if error.is_data() { place_of_error::<T>(&whole.bytes) } else { String::new() };
         let detail = format!("invalid request body: {place}{error}");
         refuse(ProblemCode::MalformedRequest, detail)
-    })
+    })?;
+    Ok((document, whole.share))
 }
 
 /// Where in a document the first thing is that the call does not take, such as `ops[3].by`. Looked for only where there

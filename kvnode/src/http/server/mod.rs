@@ -16,5 +16,6 @@ pub(crate) mod responses;
 mod routes;
 mod slots;
 mod slow;
+mod slow_readers;
 pub(crate) mod values;
 pub(crate) mod watchdog;

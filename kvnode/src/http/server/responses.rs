@@ -10,6 +10,7 @@ use super::app::App;
 use crate::frontend::limits::LARGE_ANSWER_BYTES;
 use crate::frontend::quotas::{Quotas, Share};
 use crate::frontend::rejection::{Refusal, too_many};
+use crate::frontend::response_memory::ResponseMemory;
 
 /// A value that counts against the memory for answers until its client took it. Small ones do not, where a connection has
 /// one at a time.
@@ -17,13 +18,28 @@ pub fn counted(app: &App, extensions: &Extensions, value: Bytes) -> Result<Bytes
     if value.len() < LARGE_ANSWER_BYTES && extensions.get::<std::sync::Arc<Quotas>>().is_none() {
         return Ok(value);
     }
-    let share = app.quotas_of(extensions).answers.take(value.len()).ok_or_else(too_many)?;
+    let share = app.quotas_of(extensions).answers.try_reserve(value.len()).ok_or_else(too_many)?;
     Ok(held(value, share))
 }
 
+/// As [`counted`], for a value that was read through `memory`.
+pub fn admitted(
+    app: &App,
+    extensions: &Extensions,
+    value: Bytes,
+    memory: ResponseMemory<'_>,
+) -> Result<Bytes, Refusal> {
+    match memory.into_share() {
+        Some(share) => Ok(held(value, share)),
+        None => counted(app, extensions, value),
+    }
+}
+
 /// A document with values that were counted before.
-pub fn document(document: &impl Serialize, share: Share) -> Response {
+pub fn document(document: &impl Serialize, mut share: Share) -> Response {
     let json = serde_json::to_vec(document).expect("documents have only strings and numbers");
+    // The operations have taken effect, so the document is sent even if its encoding does not fit.
+    share.overdraw_to(json.len());
     let json = held(json.into(), share);
     ([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], json).into_response()
 }

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use kvapi::stream::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Notify;
 
 use super::first_line::FirstLine;
 use crate::frontend::limits::ClientLimits;
@@ -34,6 +35,8 @@ pub struct Activity {
     /// Whether nothing was under way the last two times that somebody looked.
     is_idle: AtomicBool,
     first_line: FirstLine,
+    /// Notified when a response takes memory from the response buffer.
+    pub(super) large_response: Notify,
 }
 
 /// A request under way on a connection; it ends when this is dropped.
@@ -69,6 +72,21 @@ impl Activity {
         self.is_idle.load(Ordering::Relaxed) && self.requests_open.load(Ordering::Relaxed) == 0
     }
 
+    /// Whether a request is in progress.
+    pub fn has_open_requests(&self) -> bool {
+        self.requests_open.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether the last write found the socket's buffer full.
+    pub fn is_write_blocked(&self) -> bool {
+        self.is_write_blocked.load(Ordering::Relaxed)
+    }
+
+    /// The bytes that have been sent.
+    pub fn bytes_written(&self) -> u64 {
+        self.bytes_written.load(Ordering::Relaxed)
+    }
+
     /// The first line of the request that was read last.
     pub fn first_line(&self) -> &FirstLine {
         &self.first_line
@@ -84,6 +102,13 @@ impl Activity {
                 && before == self.bytes_at_end.load(Ordering::Relaxed);
             self.first_line.look_at(bytes, is_new);
         }
+    }
+}
+
+impl OpenRequest {
+    /// Notes that the response takes memory from the response buffer.
+    pub fn note_large_response(&self) {
+        self.activity.large_response.notify_one();
     }
 }
 
@@ -107,6 +132,16 @@ impl Watched {
     #[must_use]
     pub fn new(stream: Stream, activity: Arc<Activity>) -> Self {
         Self { stream, activity }
+    }
+
+    /// TLS would otherwise copy up to 64 KiB for each client that reads nothing. Plain TCP has nothing to flush.
+    fn write_after_flush(
+        &mut self,
+        context: &mut Context<'_>,
+        write: impl FnOnce(Pin<&mut Stream>, &mut Context<'_>) -> Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
+        std::task::ready!(Pin::new(&mut self.stream).poll_flush(context))?;
+        write(Pin::new(&mut self.stream), context)
     }
 
     fn note_write(&self, written: &Poll<io::Result<usize>>) {
@@ -140,7 +175,7 @@ impl AsyncWrite for Watched {
         context: &mut Context<'_>,
         buffer: &[u8],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(context, buffer);
+        let written = self.write_after_flush(context, |stream, cx| stream.poll_write(cx, buffer));
         self.note_write(&written);
         written
     }
@@ -164,7 +199,8 @@ impl AsyncWrite for Watched {
             buffers.iter().for_each(|buffer| joined.extend_from_slice(buffer));
             return self.poll_write(context, &joined);
         }
-        let written = Pin::new(&mut self.stream).poll_write_vectored(context, buffers);
+        let written =
+            self.write_after_flush(context, |stream, cx| stream.poll_write_vectored(cx, buffers));
         self.note_write(&written);
         written
     }

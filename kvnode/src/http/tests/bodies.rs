@@ -173,7 +173,7 @@ async fn a_body_that_trickles_is_given_up_after_its_time() {
 }
 
 #[tokio::test]
-async fn bodies_share_their_memory_and_more_are_refused_as_overload() {
+async fn large_bodies_wait_for_memory_and_small_ones_pass() {
     let limits = ClientLimits { bodies_bytes_max: 2 * MIB, ..ClientLimits::default() };
     let server = TestServer::start(Fake::founded(), limits).await;
     server.backend().held.send_replace(true);
@@ -190,26 +190,56 @@ async fn bodies_share_their_memory_and_more_are_refused_as_overload() {
     })
     .await;
     assert_eq!(server.app.quotas().bodies.used(), 2 * MIB);
-    let mut third = server.connect().await;
-    let refused = third.ask("PUT /v1/kv/c", "", b"v").await;
-    assert_eq!((refused.status, refused.code().as_str()), (503, "overloaded"));
-    let refused = put_chunked(&mut third, "c", &value).await;
-    assert_eq!((refused.status, refused.code().as_str()), (503, "overloaded"));
+    for value in [&value[..20_000], &value[..40_000]] {
+        let mut connection = server.connect().await;
+        let head =
+            format!("PUT /v1/kv/c HTTP/1.1\r\nHost: t\r\nContent-Length: {}\r\n\r\n", value.len());
+        connection.send([head.as_bytes(), value].concat()).await;
+        waiting.push(connection);
+        let started = || server.backend().writes.load(Ordering::SeqCst) == 3;
+        super::raw::wait_for("the small write to start", started).await;
+    }
+    let bodies = &server.app.quotas().bodies;
+    super::raw::wait_for("the large body to wait", || bodies.is_contended()).await;
     server.backend().held.send_replace(false);
     for connection in &mut waiting {
         assert_eq!(connection.answer(false).await.status, 204);
     }
     assert_eq!(server.app.quotas().bodies.used(), 0);
-    assert_eq!(put_chunked(&mut third, "c", &value).await.status, 204);
 }
 
 #[tokio::test]
-async fn large_values_share_the_memory_in_which_they_wait_for_their_clients() {
-    let limits = ClientLimits {
-        value_bytes_max: 16 * MIB,
-        answers_bytes_max: 16 * MIB,
-        ..ClientLimits::default()
-    };
+async fn a_body_without_memory_is_rejected_after_the_request_timeout() {
+    let request_timeout = Duration::from_millis(50);
+    let limits = ClientLimits { bodies_bytes_max: MIB, request_timeout, ..ClientLimits::default() };
+    let server = TestServer::start(Fake::founded(), limits).await;
+    let _full = server.app.quotas().bodies.take(MIB).unwrap();
+    let rejected = put_chunked(&mut server.connect().await, "a", &vec![7; MIB]).await;
+    assert_eq!((rejected.status, rejected.code().as_str()), (503, "overloaded"));
+}
+
+#[tokio::test]
+async fn a_stalled_body_loses_its_memory_to_a_waiting_one() {
+    let limits = ClientLimits { bodies_bytes_max: MIB, ..patient() };
+    let server = TestServer::start(Fake::founded(), limits).await;
+    let (mut stalled, value) = (server.connect().await, vec![7; MIB]);
+    let head = format!("PUT /v1/kv/a HTTP/1.1\r\nHost: t\r\nContent-Length: {MIB}\r\n\r\n");
+    stalled.send([head.as_bytes(), &value[..MIB / 2]].concat()).await;
+    super::raw::wait_for("the body to begin", || server.app.quotas().bodies.used() == MIB).await;
+    assert_eq!(server.connect().await.ask("PUT /v1/kv/b", "", &value).await.status, 204);
+    assert_eq!(stalled.answer(false).await.status, 408);
+}
+
+/// Limits under which no timeout ends a test's requests.
+fn patient() -> ClientLimits {
+    let long = Duration::from_secs(60);
+    ClientLimits { request_timeout: long, body_pause_max: long, ..ClientLimits::default() }
+}
+
+#[tokio::test]
+async fn an_unread_value_holds_its_memory_until_another_request_waits_for_it() {
+    let limits =
+        ClientLimits { value_bytes_max: 16 * MIB, answers_bytes_max: 16 * MIB, ..patient() };
     let server = TestServer::start(Fake::founded(), limits).await;
     let mut writer = server.connect().await;
     let value = vec![7; 16 * MIB];
@@ -219,22 +249,19 @@ async fn large_values_share_the_memory_in_which_they_wait_for_their_clients() {
     slow.send("GET /v1/kv/a HTTP/1.1\r\nHost: t\r\n\r\n").await;
     super::raw::wait_for("the value to wait", || server.app.quotas().answers.used() == value.len())
         .await;
-    let refused = writer.ask("GET /v1/kv/a", "", b"").await;
+    let refused = writer.ask("GET /v1/kv/a", "KV-Timeout-Ms: 1\r\n", b"").await;
     assert_eq!((refused.status, refused.code().as_str()), (503, "overloaded"));
     assert_eq!(writer.ask("GET /v1/kv/small", "", b"").await.status, 200);
-    assert_eq!(slow.answer(false).await.body, value);
-    super::raw::wait_for("the value to be let go of", || server.app.quotas().answers.used() == 0)
+    assert!(writer.ask("GET /v1/kv/a", "", b"").await.body == value);
+    assert!(slow.rest().await.len() < value.len(), "the stalled client is still served");
+    super::raw::wait_for("the value to be released", || server.app.quotas().answers.used() == 0)
         .await;
-    assert_eq!(writer.ask("GET /v1/kv/a", "", b"").await.body, value);
 }
 
 #[tokio::test]
 async fn values_that_a_batch_reads_take_memory_until_their_client_has_them() {
-    let limits = ClientLimits {
-        value_bytes_max: 8 * MIB,
-        answers_bytes_max: 16 * MIB,
-        ..ClientLimits::default()
-    };
+    let limits =
+        ClientLimits { value_bytes_max: 8 * MIB, answers_bytes_max: 17 * MIB, ..patient() };
     let server = TestServer::start(Fake::founded(), limits).await;
     let mut writer = server.connect().await;
     assert_eq!(writer.ask("PUT /v1/kv/a", "", &vec![b'v'; 8 * MIB]).await.status, 204);
@@ -249,13 +276,13 @@ async fn values_that_a_batch_reads_take_memory_until_their_client_has_them() {
         let mut connection = server.connect().await;
         connection.send(&request).await;
         let used = || server.app.quotas().answers.used();
-        super::raw::wait_for("the values to wait", || used() == count * 8 * MIB).await;
+        super::raw::wait_for("the values to wait", || used() >= count * 8 * MIB).await;
         slow.push(connection);
     }
     let answer = writer.ask("POST /v1/batch", head, batch.as_bytes()).await;
     let results: kvapi::batch::BatchAnswer = serde_json::from_slice(&answer.body).unwrap();
     let statuses: Vec<u16> = results.results.iter().map(|result| result.status).collect();
-    assert_eq!(statuses, [503, 204], "what is written needs no memory");
+    assert_eq!(statuses, [200, 204], "the stalled clients have kept their memory");
     drop(slow);
     super::raw::wait_for("the values to go", || server.app.quotas().answers.used() == 0).await;
 }

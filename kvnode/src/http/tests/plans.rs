@@ -350,6 +350,82 @@ async fn what_does_not_fit_on_a_disk_is_refused_at_every_stage() {
     operator.refused("/v1/admin/plan/apply", applying(&draft), refused).await;
 }
 
+/// n1 reports 16 replicas of 1 MiB each before compression, and the node `spare` has 3 MiB above its reserve.
+fn report_sizes(operator: &Operator, spare: u128, change: impl Fn(&mut NodeReport)) {
+    let mut told = operator.fake().reports.lock().unwrap();
+    let source = told.entry(NodeId::from_u128(1)).or_default();
+    if source.replicas.is_empty() {
+        *source = report(1 << 30, Part::Leader);
+    }
+    source.replicas.iter_mut().for_each(|it| it.bytes = 1 << 20);
+    change(source);
+    let spare = told.entry(NodeId::from_u128(spare)).or_default();
+    (spare.disk_available, spare.disk_reserve, spare.disk_total) = (4 << 20, 1 << 20, 1 << 30);
+}
+
+#[tokio::test]
+async fn a_plan_counts_the_bytes_on_disk() {
+    let operator = Operator::new().await;
+    // Below feature level 14, only the size of all files is known.
+    report_sizes(&operator, 4, |source| source.data_bytes = 2 << 20);
+    let draft = operator.stage(json!([{ "change": "join", "node": "n4" }])).await;
+    assert_eq!(draft["preview"]["bytes_moved"], 1 << 20);
+    // Those files may be mostly garbage.
+    report_sizes(&operator, 4, |source| {
+        source.data_bytes = 1 << 30;
+        source.live_bytes = (0..16).map(|it| (PartitionId::new(it), 1000)).collect();
+    });
+    assert_eq!(operator.get("/v1/admin/plan").await["preview"]["bytes_moved"], 8000);
+}
+
+#[tokio::test]
+async fn an_operator_overrides_the_disk_space_rule_for_each_request() {
+    let operator = Operator::new().await;
+    *operator.fake().reports.lock().unwrap() = reports(&operator.fake().view().unwrap(), &[]);
+    report_sizes(&operator, 4, |_| {});
+    let hint = operator.get("/v1/admin/status").await["hint"].to_string();
+    assert!(hint.contains("`kvctl join --all-spares --now --ignore-disk-space`"), "{hint}");
+    let join = json!({ "change": "join", "node": "n4" });
+    let refused = (409, "plan-refused", Some("disk-space"));
+    let problem = operator.stage_refused(join.clone(), refused).await;
+    assert!(problem["detail"].to_string().contains("?ignore_disk_space=true"), "{problem}");
+
+    let changes = json!({ "changes": [join] });
+    let draft = operator.post("/v1/admin/plan/stage?ignore_disk_space=true", changes).await;
+    assert!(draft["preview"]["warnings"].to_string().contains("disk-space"), "{draft}");
+    assert_eq!(operator.get("/v1/admin/plan?ignore_disk_space=true").await, draft);
+    assert_eq!(operator.get("/v1/admin/plan").await["refusal"]["code"], "disk-space");
+    operator.refused("/v1/admin/plan/apply", applying(&draft), refused).await;
+    operator.post("/v1/admin/plan/apply?ignore_disk_space=true", applying(&draft)).await;
+}
+
+#[tokio::test]
+async fn status_does_not_advise_a_replacement_that_would_be_rejected() {
+    let operator = Operator::new().await;
+    operator.order(ClusterCommand::SetHealth(vec![(NodeId::from_u128(2), Health::Down)])).await;
+    operator.register_as(5, "n2", "z2").await;
+    *operator.fake().reports.lock().unwrap() = reports(&operator.fake().view().unwrap(), &[2]);
+    report_sizes(&operator, 5, |_| {});
+    let hint = operator.get("/v1/admin/status").await["hint"].to_string();
+    assert!(hint.contains("would receive 16.0 MiB"), "{hint}");
+    assert!(hint.contains("`kvctl replace n2 --now --ignore-disk-space`"), "{hint}");
+    report_sizes(&operator, 5, |source| source.data_bytes = 2 << 20);
+    let hint = operator.get("/v1/admin/status").await["hint"].to_string();
+    assert!(hint.contains("`kvctl replace n2 --now`"), "{hint}");
+}
+
+#[tokio::test]
+async fn a_transfer_rate_without_its_unit_is_raised() {
+    let operator = Operator::new().await;
+    for (given, used) in [(40, 1 << 20), (1024, 1024), (0, 0)] {
+        let change = json!({ "copy_bytes_per_second": given });
+        assert_eq!(
+            operator.post("/v1/admin/settings", change).await["copy_bytes_per_second"],
+            used
+        );
+    }
+}
+
 #[tokio::test]
 async fn of_two_who_apply_one_plan_one_wins_and_no_other_epoch_or_digest_does() {
     let operator = Operator::new().await;
@@ -874,7 +950,7 @@ async fn a_node_that_may_be_behind_does_not_guess_the_last_plan() {
 }
 
 #[tokio::test]
-async fn only_idempotent_commands_are_retried_when_their_response_is_lost() {
+async fn a_command_whose_response_is_lost_gets_the_outcome_of_its_first_attempt() {
     let operator = Operator::new().await;
     let lose_a_response = || operator.fake().lost_responses.store(1, Ordering::Relaxed);
     let plan = operator.join_n4().await;
@@ -890,7 +966,8 @@ async fn only_idempotent_commands_are_retried_when_their_response_is_lost() {
 
     lose_a_response();
     let body = json!({ "changes": [{ "change": "drain", "node": "n4" }] });
-    assert_eq!(operator.send("POST /v1/admin/plan/stage", Some(body)).await.status, 504);
+    assert_eq!(operator.send("POST /v1/admin/plan/stage", Some(body)).await.status, 200);
+    assert_eq!(operator.fake().view().unwrap().state.draft.len(), 1);
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! What readers and watchers are shown, on a node that is a cluster by itself.
 
-use std::time::Instant;
+use std::cell::Cell;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::LogIndex;
@@ -8,6 +9,7 @@ use kvcore::partition::{Action, Command, Condition, Lifetime, Write};
 use tempfile::TempDir;
 
 use super::{Node, PATIENCE, address, config, options, read, ready, wait_for, within, write};
+use crate::rpc::events::EventCursor;
 use crate::runtime::clock;
 use crate::watch::{Interest, Notice, Position, Watching};
 
@@ -36,8 +38,8 @@ async fn told_before(watching: &mut Watching, key: &str) -> Vec<u64> {
     loop {
         assert!(Instant::now() < deadline, "nothing of {key} after {} events", versions.len());
         match next(watching).await {
-            Notice::Event { event, .. } if event.key == key => return versions,
-            Notice::Event { event, .. } => versions.push(event.version.get()),
+            Notice::Event(item) if item.event.key == key => return versions,
+            Notice::Event(item) => versions.push(item.event.version.get()),
             Notice::Progress(_) => {}
         }
     }
@@ -67,6 +69,40 @@ async fn a_watcher_that_catches_up_over_several_pages_is_told_each_change_once()
     let again = told_before(&mut late, "{t}after").await;
     assert!(again.is_empty(), "{again:?}");
     drop((early, late));
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_for_events_sleeps_until_its_partition_is_written() {
+    let dir = TempDir::new().unwrap();
+    let node = alone(&dir).await;
+    let partition = node.view().load().unwrap().ring.partition_of(b"k");
+    let (kept, _) = node.router().keep_events(partition, within(PATIENCE).deadline).await.unwrap();
+    let (store, since) = (node.router().store(), kept.since);
+    let mut cursor = EventCursor { partition, after: since, kept_since: since, seen: LogIndex(0) };
+    wait_for("a current replica", async || {
+        store.has_current_events(partition).then_some(()).ok_or(())
+    })
+    .await;
+
+    let polls = Cell::new(0);
+    let mut idle =
+        Box::pin(store.events(vec![cursor], Instant::now() + Duration::from_millis(500)));
+    let counted = std::future::poll_fn(|context| {
+        polls.set(polls.get() + 1);
+        idle.as_mut().poll(context)
+    });
+    let found = counted.await;
+    assert!(polls.get() < 10 && found.elsewhere.is_empty(), "{} polls: {found:?}", polls.get());
+    drop(idle);
+
+    // A write races with each request. A lost wake-up would return no event.
+    for _ in 0..50 {
+        let events = store.events(vec![cursor], within(PATIENCE).deadline);
+        let (found, _) = tokio::join!(events, write(&node, "k", b"v"));
+        assert_eq!(found.news[0].events.len(), 1, "{found:?}");
+        (cursor.after, cursor.seen) = (found.news[0].through, found.news[0].seen);
+    }
     node.stop().await;
 }
 

@@ -5,6 +5,10 @@ use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gau
 /// Names and meanings of counters.
 const COUNTERS: &[(&str, &str)] = &[
     ("ringkv_alarms_total", "Alarms raised. See ringkv_alarms_active for the active alarms."),
+    (
+        "ringkv_appends_dropped_total",
+        "Appends from leaders dropped because the peer_input pool was full.",
+    ),
     ("ringkv_copy_damaged_chunks_total", "Corrupt snapshot chunks received."),
     (
         "ringkv_core_messages_dropped_total",
@@ -54,6 +58,13 @@ const GAUGES: &[(&str, &str)] = &[
         "ringkv_background_bytes_per_second_limit",
         "The rate that the pacer allows background work; infinite without clients.",
     ),
+    ("ringkv_log_retained_bytes", "Bytes of Raft log kept on disk for replicas that are behind."),
+    (
+        "ringkv_log_retained_limit_bytes",
+        "Disk budget for ringkv_log_retained_bytes; follows the free space.",
+    ),
+    ("ringkv_memory_limit_bytes", "Size of each pool of the memory budget."),
+    ("ringkv_memory_used_bytes", "Bytes in use in each pool of the memory budget."),
     ("ringkv_replicas_awake", "Replicas that are ticked; those of idle partitions sleep."),
     ("ringkv_copies_running", "Snapshot transfers in progress, by direction."),
     ("ringkv_redis_connections", "Open Redis client connections."),

@@ -1,4 +1,4 @@
-//! The transactions and plain writes that wait for the next round of their tag.
+//! The transactions and plain writes that wait for the next round of their tag, and the memory of rounds.
 
 use std::collections::{HashMap, VecDeque};
 use std::mem;
@@ -10,13 +10,20 @@ use bytes::Bytes;
 use kvcore::partition::Command;
 use kvredis::multi::tag_of;
 use kvredis::transaction::{Transaction, Verdict};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, oneshot};
+use placement::PartitionId;
+use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
+use tokio::time::timeout;
 
 use crate::core_handle::ReplyTo;
 use crate::rpc::messages::PeerRefusal;
+use crate::runtime::memory::{Permit, Pool};
 
-/// Bytes of all waiting transactions on a node.
-const WAITING_BYTES_MAX: usize = 64 << 20;
+/// The transactions of one partition take at most one part in this many of the pool.
+const PARTITION_SHARE: usize = 4;
+/// A transaction of up to this size does not wait for those of other partitions.
+const SMALL_BYTES_MAX: usize = 16 << 10;
+/// One large round runs at a time, and one more for each multiple of this in the pool.
+const LARGE_ROUND_BYTES: usize = 128 << 20;
 /// Rounds that run at a time. Each takes a thread.
 const THREADS_MAX: usize = 16;
 
@@ -32,8 +39,23 @@ struct Shared {
     by_tag: Mutex<HashMap<Bytes, Queue>>,
     /// The number of queues. Plain writes skip the lock while there are none.
     count: AtomicUsize,
-    memory: Arc<Semaphore>,
+    pool: Pool,
+    by_partition: Mutex<HashMap<PartitionId, Pool>>,
     threads: Semaphore,
+    large_rounds: Semaphore,
+}
+
+/// A transaction's memory in its partition's share and in the node's pool.
+pub(super) type Admitted = [Permit; 2];
+
+/// The memory that a round may use. A transaction that needs more runs again in a large round.
+#[derive(Debug)]
+pub(super) struct Allowance<'a> {
+    /// For the values that it reads.
+    pub read_bytes: usize,
+    /// For each script.
+    pub script_bytes: usize,
+    _turn: Option<SemaphorePermit<'a>>,
 }
 
 #[derive(Debug, Default)]
@@ -47,8 +69,10 @@ struct Queue {
 pub(super) struct Waiting {
     pub transaction: Transaction,
     pub deadline: Instant,
+    /// Whether it has exceeded the allowance of an ordinary round.
+    pub is_large: bool,
     reply: Answer,
-    _memory: OwnedSemaphorePermit,
+    _memory: Admitted,
 }
 
 impl Waiting {
@@ -58,20 +82,59 @@ impl Waiting {
     }
 }
 
-impl Default for TransactionQueues {
-    fn default() -> Self {
-        let (memory, threads) =
-            (Arc::new(Semaphore::new(WAITING_BYTES_MAX)), Semaphore::new(THREADS_MAX));
+impl TransactionQueues {
+    /// Empty queues that take their memory from this pool.
+    pub fn new(pool: Pool) -> Self {
         Self(Arc::new(Shared {
             by_tag: Mutex::default(),
             count: AtomicUsize::new(0),
-            memory,
-            threads,
+            by_partition: Mutex::default(),
+            threads: Semaphore::new(THREADS_MAX),
+            large_rounds: Semaphore::new(1 + pool.limit() / LARGE_ROUND_BYTES),
+            pool,
         }))
     }
-}
 
-impl TransactionQueues {
+    /// Reserves the memory of a transaction. Waits for at most half of the remaining time.
+    pub(super) async fn admit(
+        &self,
+        partition: PartitionId,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<Admitted, PeerRefusal> {
+        let (pool, share) = (&self.0.pool, self.share_of(partition));
+        let admitted = async {
+            let of_partition = reserve(&share, bytes).await;
+            match bytes <= SMALL_BYTES_MAX {
+                true => [of_partition, pool.charge(bytes)],
+                false => [of_partition, reserve(pool, bytes).await],
+            }
+        };
+        let half = deadline.saturating_duration_since(Instant::now()) / 2;
+        timeout(half, admitted).await.map_err(|_elapsed| PeerRefusal::Overloaded)
+    }
+
+    fn share_of(&self, partition: PartitionId) -> Pool {
+        let mut shares = self.0.by_partition.lock().unwrap_or_else(PoisonError::into_inner);
+        let new = || Pool::new(self.0.pool.limit() / PARTITION_SHARE);
+        shares.entry(partition).or_insert_with(new).clone()
+    }
+
+    /// Counts what a round holds until it is committed.
+    pub(super) fn charge(&self, bytes: usize) -> Permit {
+        self.0.pool.charge(bytes)
+    }
+
+    /// The allowance of a round. A large round waits for its turn, and has only the limits of each transaction.
+    pub(super) async fn allowance(&self, is_large: bool) -> Allowance<'_> {
+        if is_large {
+            let _turn = self.0.large_rounds.acquire().await.ok();
+            return Allowance { read_bytes: usize::MAX, script_bytes: usize::MAX, _turn };
+        }
+        let limit = self.0.pool.limit();
+        Allowance { read_bytes: limit / THREADS_MAX, script_bytes: limit / 8, _turn: None }
+    }
+
     /// Queues a transaction. Returns true if the caller must start the tag's task.
     pub(super) fn push(
         &self,
@@ -79,16 +142,14 @@ impl TransactionQueues {
         transaction: Transaction,
         deadline: Instant,
         reply: Answer,
-    ) -> Result<bool, PeerRefusal> {
-        let bytes = u32::try_from(transaction.size()).unwrap_or(u32::MAX);
-        let taken = Arc::clone(&self.0.memory).try_acquire_many_owned(bytes);
-        let _memory = taken.map_err(|_| PeerRefusal::Overloaded)?;
+        memory: Admitted,
+    ) -> bool {
         let mut queues = self.lock();
         let before = queues.len();
-        let waiting = Waiting { transaction, deadline, reply, _memory };
+        let waiting = Waiting { transaction, deadline, is_large: false, reply, _memory: memory };
         queues.entry(tag.clone()).or_default().waiting.push_back(waiting);
         self.0.count.store(queues.len(), Ordering::Relaxed);
-        Ok(queues.len() > before)
+        queues.len() > before
     }
 
     /// Holds a plain write back if its tag has a queue, and returns it otherwise.
@@ -134,5 +195,34 @@ impl TransactionQueues {
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Bytes, Queue>> {
         self.0.by_tag.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Waits for at most half of a pool, so that a steady flow of small transactions cannot starve a huge one.
+async fn reserve(pool: &Pool, bytes: usize) -> Permit {
+    let mut permit = pool.reserve(bytes.min(pool.limit() / 2)).await;
+    permit.resize(bytes);
+    permit
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn one_partition_cannot_take_the_whole_pool() {
+        const MIB: usize = 1 << 20;
+        let queues = TransactionQueues::new(Pool::new(32 * MIB));
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let admit = |partition, bytes| {
+            queues.admit(PartitionId::new(partition), bytes, deadline).now_or_never()
+        };
+        let held: Vec<_> = std::iter::from_fn(|| admit(0, MIB)).collect();
+        assert_eq!(held.len(), 32 / PARTITION_SHARE);
+        assert!(admit(1, 16 * MIB).is_some_and(|admitted| admitted.is_ok()));
     }
 }

@@ -36,10 +36,11 @@ class Watcher:
     _has_begun: bool = False
     _is_closed: bool = False
     _stream: Stream | None = None
-    _text: bytes = b""
-    # The newest version seen of each partition since the newest token: after an interruption, events come again.
+    _text: bytearray = field(default_factory=bytearray)
+    # The newest version seen in each partition. After an interruption events come again, even after a token if their
+    # partition was unavailable.
     _seen: dict[int, int] = field(default_factory=dict)
-    # Of the last of those events: by it, the cluster can tell whether it has lost them.
+    # Of the last event since the newest token: by it, the cluster can tell whether it has lost that event.
     _anchor: str | None = None
     # Events, and the tokens between them.
     _ready: deque[Event | str] = field(default_factory=deque)
@@ -98,7 +99,7 @@ class Watcher:
             self._cluster = self._cluster or reply.headers.get("kv-cluster", "").partition(".")[0]
         if isinstance(reply, Stream):
             self.nodes.use(node)
-            self._stream, self._text = reply, b""
+            self._stream, self._text = reply, bytearray()
             self._failed.clear()
             return
         problem = Problem.in_reply(reply)
@@ -146,7 +147,11 @@ class Watcher:
             yield from self._wait()
             return
         self._pause = PAUSE_SECONDS
-        *texts, self._text = (self._text + data).split(b"\n\n")
+        start = max(len(self._text) - 1, 0)
+        self._text += data
+        if self._text.find(b"\n\n", start) < 0:
+            return
+        *texts, self._text = self._text.split(b"\n\n")
         for text in texts:
             self._understand(text.decode())
 
@@ -156,7 +161,6 @@ class Watcher:
         kind = fields.get("event", "")
         if kind == "progress":
             self._newest_token = json.loads(fields["data"])["token"]
-            self._seen.clear()
             self._anchor = None
             self._ready.append(self._newest_token)
         elif is_event(kind):

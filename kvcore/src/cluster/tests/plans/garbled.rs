@@ -84,6 +84,7 @@ fn stages() -> (Vec<ClusterState>, Vec<ClusterCommand>) {
         ClusterCommand::SetUpAccess { id: AccessTokenId(1), token: token.clone() },
         ClusterCommand::CreateAccessToken { id: AccessTokenId(2), token },
         ClusterCommand::RevokeAccessToken(AccessTokenId(1)),
+        ClusterCommand::ClearDraft.once(crate::cluster::CommandId(1), Revision(1)),
     ];
     (states, commands)
 }

@@ -1,0 +1,171 @@
+//! The disk budget of the Raft logs on a node.
+//!
+//! The logs may take half of the free space above the disk's reserve. A node reports in its heartbeats how much of that
+//! budget is in use. The leaders of its partitions then truncate the longest logs first, in the order of the
+//! [`Claim`]s, and the replicas that needed those logs get snapshots.
+
+use std::collections::BTreeMap;
+
+use placement::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// The budget is this part of the free space above the reserve. Compactions need the rest.
+const SPARE_ONE_IN: u64 = 2;
+/// Replicas that catch up may use this part of the reserve, so that a node with a full disk can still be drained.
+const RESERVE_ONE_IN: u64 = 8;
+/// A rise of so many thousandths is reported without waiting for the next heartbeat.
+const URGENT_STEP: u16 = 50;
+
+/// Whom a log is kept for, from the first to give way to the last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Claim {
+    /// A replica that does not respond.
+    Absent,
+    /// A replica that responds, but is behind or waits for its transfer to start.
+    Lagging,
+    /// A snapshot transfer in progress.
+    Transfer,
+}
+
+impl Claim {
+    /// The thousandths of the budget at which the longest log gives way, and at which all do.
+    const fn range(self) -> (u16, u16) {
+        match self {
+            Self::Absent => (500, 700),
+            Self::Lagging => (700, 900),
+            Self::Transfer => (1000, 1500),
+        }
+    }
+}
+
+/// The free space on a node's disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DiskHeadroom {
+    /// Free bytes above the reserve.
+    pub spare_bytes: u64,
+    /// The reserve.
+    pub reserve_bytes: u64,
+}
+
+/// The logs on a node that are longer than a healthy partition's.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RetainedLogs {
+    /// Their bytes.
+    pub bytes: u64,
+    /// The bytes of the longest.
+    pub longest_bytes: u64,
+}
+
+impl RetainedLogs {
+    /// These logs and others.
+    #[must_use]
+    pub fn and(self, other: Self) -> Self {
+        let longest_bytes = self.longest_bytes.max(other.longest_bytes);
+        Self { bytes: self.bytes.saturating_add(other.bytes), longest_bytes }
+    }
+}
+
+/// A node's request to truncate logs. The default requests nothing.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogPressure {
+    /// Thousandths of the budget that are in use.
+    pub per_mille: u16,
+    /// The bytes of the node's longest log.
+    pub longest_bytes: u64,
+}
+
+impl DiskHeadroom {
+    /// The bytes that all logs together may take.
+    #[must_use]
+    pub fn log_budget(self) -> u64 {
+        (self.spare_bytes / SPARE_ONE_IN).max(self.reserve_bytes / RESERVE_ONE_IN)
+    }
+
+    fn pressure(self, logs: RetainedLogs) -> LogPressure {
+        let per_mille_of = |budget: u64| {
+            u16::try_from(logs.bytes.saturating_mul(1000) / budget.max(1)).unwrap_or(u16::MAX)
+        };
+        // Absent replicas get no part of the reserve.
+        let (absent_start, absent_end) = Claim::Absent.range();
+        let of_spare = per_mille_of(self.spare_bytes / SPARE_ONE_IN).min(absent_end);
+        match per_mille_of(self.log_budget()).max(of_spare) {
+            per_mille if per_mille <= absent_start => LogPressure::default(),
+            per_mille => LogPressure { per_mille, longest_bytes: logs.longest_bytes },
+        }
+    }
+}
+
+impl LogPressure {
+    /// The bytes of one partition's log that the node can keep for a claim.
+    pub(crate) fn bytes_allowed(self, claim: Claim) -> u64 {
+        let (start, end) = claim.range();
+        if self.per_mille <= start {
+            return u64::MAX;
+        }
+        self.longest_bytes / u64::from(end - start) * u64::from(end.saturating_sub(self.per_mille))
+    }
+}
+
+/// What a node knows of the log budgets in its cluster.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LogSpace {
+    /// None until the shell has measured it.
+    pub headroom: Option<DiskHeadroom>,
+    here: LogPressure,
+    /// Only the nodes that request something.
+    others: BTreeMap<NodeId, LogPressure>,
+}
+
+impl LogSpace {
+    pub fn here(&self) -> LogPressure {
+        self.here
+    }
+
+    pub fn of(&self, node: NodeId) -> Option<LogPressure> {
+        self.others.get(&node).copied()
+    }
+
+    pub fn heard(&mut self, node: NodeId, pressure: LogPressure) {
+        if pressure == LogPressure::default() {
+            self.others.remove(&node);
+        } else {
+            self.others.insert(node, pressure);
+        }
+    }
+
+    /// Updates this node's pressure. Returns whether the other nodes should hear of it immediately.
+    pub fn measure(&mut self, logs: RetainedLogs) -> bool {
+        let pressure = self.headroom.map(|it| it.pressure(logs)).unwrap_or_default();
+        let before = std::mem::replace(&mut self.here, pressure);
+        pressure.per_mille / URGENT_STEP > before.per_mille / URGENT_STEP
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// The claims for which a log of 10 MiB, the longest, is kept.
+    fn kept(spare_mib: u64, logs_mib: u64) -> Vec<Claim> {
+        let headroom = DiskHeadroom { spare_bytes: spare_mib * MIB, reserve_bytes: 512 * MIB };
+        let logs = RetainedLogs { bytes: logs_mib * MIB, longest_bytes: 10 * MIB };
+        let claims = [Claim::Absent, Claim::Lagging, Claim::Transfer].into_iter();
+        claims.filter(|it| headroom.pressure(logs).bytes_allowed(*it) >= 10 * MIB).collect()
+    }
+
+    #[test]
+    fn absent_replicas_give_way_first_and_transfers_last() {
+        assert_eq!(kept(2000, 500), [Claim::Absent, Claim::Lagging, Claim::Transfer]);
+        assert_eq!(kept(2000, 510), [Claim::Lagging, Claim::Transfer]);
+        assert_eq!(kept(2000, 710), [Claim::Transfer]);
+        assert_eq!(kept(2000, 1010), []);
+    }
+
+    #[test]
+    fn only_replicas_that_catch_up_may_use_a_part_of_the_reserve() {
+        assert_eq!(kept(0, 10), [Claim::Lagging, Claim::Transfer]);
+        assert_eq!(kept(0, 65), []);
+    }
+}

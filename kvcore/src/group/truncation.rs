@@ -1,0 +1,104 @@
+//! How much of its log a leader keeps for replicas that are behind.
+//!
+//! Two limits apply. One is the partition's own. The other follows the disks of the nodes that store the log
+//! ([`crate::flow::log_space`]).
+
+use raft::Progress;
+
+use super::raft_group::RaftGroup;
+use super::snapshot::Transfers;
+use super::turn::Turn;
+use crate::flow::log_space::Claim;
+use crate::ids::{LogIndex, ReplicaId};
+use crate::message::DiskRoom;
+
+/// How many times more log is kept while a member is in maintenance.
+const MAINTENANCE_LOG_FACTOR: u64 = 8;
+
+/// A replica that responds may always lack this many full messages, which are in flight to it.
+const MESSAGES_BEHIND_MIN: u64 = 4;
+
+/// The last entry that need not be kept.
+pub(super) fn through<R>(
+    raft: &RaftGroup,
+    transfers: &mut Transfers,
+    turn: &Turn<'_, R>,
+) -> LogIndex {
+    let log = raft.log();
+    let followers = raft.raw.raft.prs().iter().filter(|(id, _)| **id != raft.id.get());
+    let behind = followers.filter(|(_, it)| it.matched < log.progress.applied.index.get());
+    let needed = behind.filter_map(|(id, it)| kept_after(raft, ReplicaId(*id), it, turn));
+    let disks_allow = |replica, is_running| {
+        let claim = match (raft.is_heard(replica, turn.now), is_running) {
+            (false, _) => Claim::Absent,
+            (true, false) => Claim::Lagging,
+            (true, true) => Claim::Transfer,
+        };
+        bytes_allowed_by_disks(raft, replica, claim, turn)
+    };
+    let floor = transfers.log_floor(log.progress.log_bytes, disks_allow);
+    needed.chain(floor).fold(log.progress.applied.index, LogIndex::min)
+}
+
+/// The index after which the log is kept for a follower; none if the follower will need a snapshot.
+fn kept_after<R>(
+    raft: &RaftGroup,
+    follower: ReplicaId,
+    progress: &Progress,
+    turn: &Turn<'_, R>,
+) -> Option<LogIndex> {
+    let log = raft.log();
+    let (truncated, last) = (log.record.truncated.index.get(), log.last().get());
+    let (bytes, entries) = (log.progress.log_bytes, last - truncated);
+    let lacked = bytes / entries.max(1) * (last - progress.matched.max(truncated));
+    let retained = retained_bytes_max(raft, turn);
+    let disks_allow = |claim| bytes_allowed_by_disks(raft, follower, claim, turn);
+    if !raft.is_heard(follower, turn.now) {
+        // A new leader knows only that the follower has nothing from `next_idx` on.
+        let is_cut_off =
+            progress.next_idx <= truncated || (1..truncated).contains(&progress.matched);
+        let is_kept = !is_cut_off && lacked <= retained.min(disks_allow(Claim::Absent));
+        return is_kept.then_some(LogIndex(progress.matched));
+    }
+    // The log is kept even for a follower that needs a snapshot. Otherwise the snapshot would be outdated before it
+    // is offered. One entry can exceed the partition's limit, and a follower that drops it must get it again.
+    let in_flight = MESSAGES_BEHIND_MIN * log.large_entry_bytes();
+    let allowed = retained.max(in_flight).min(disks_allow(Claim::Lagging));
+    if lacked <= allowed {
+        return Some(LogIndex(progress.matched));
+    }
+    let kept = allowed / 2 * entries / bytes;
+    Some(LogIndex(last.saturating_sub(kept).max(progress.matched)))
+}
+
+/// The log that the other members' disks have space for on behalf of one replica. That replica's own disk does not
+/// count: it does not store this log, and a snapshot would need more of its space.
+fn bytes_allowed_by_disks<R>(
+    raft: &RaftGroup,
+    behind: ReplicaId,
+    claim: Claim,
+    turn: &Turn<'_, R>,
+) -> u64 {
+    let space = &turn.flow.log_space;
+    let members = raft.configuration().members.iter().filter(|it| it.replica != behind);
+    let pressures = members.filter_map(|member| match member.replica == raft.id {
+        true => Some(space.here()),
+        false => space.of(member.node).filter(|_| raft.is_heard(member.replica, turn.now)),
+    });
+    let allowed = pressures.map(|it| it.bytes_allowed(claim)).min().unwrap_or(u64::MAX);
+    allowed.max(match claim {
+        Claim::Absent => turn.settings.short_log_bytes(),
+        Claim::Lagging | Claim::Transfer => MESSAGES_BEHIND_MIN * turn.settings.append_bytes_max,
+    })
+}
+
+/// The partition's own limit. A node in maintenance is about to return, so it gets more, as long as every member's disk
+/// has free space.
+fn retained_bytes_max<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> u64 {
+    let nodes = || raft.configuration().members.iter().map(|member| member.node);
+    let in_maintenance = |node| turn.view.as_ref().is_some_and(|it| it.maintenance.contains(&node));
+    let keeps_more =
+        nodes().any(in_maintenance) && nodes().all(|it| turn.rooms.of(it) == DiskRoom::Enough);
+    let factor = if keeps_more { MAINTENANCE_LOG_FACTOR } else { 1 };
+    turn.settings.log_retain_bytes_max.saturating_mul(factor)
+}

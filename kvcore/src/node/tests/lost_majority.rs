@@ -1,0 +1,46 @@
+//! Writes that are in the log when their partition stops committing.
+
+use std::time::Duration;
+
+use super::harness::Trio;
+use super::{PARTITION, group, put, write};
+use crate::event::{Event, Refusal, Reply};
+use crate::flow::Pressure;
+
+fn settled() -> (Trio, usize, [usize; 2]) {
+    let mut trio = Trio::found(0);
+    trio.run_for(Duration::from_secs(5));
+    let leader = trio.leader(group()).expect("there was time for an election");
+    assert!(matches!(write(&mut trio, leader, "first", "v"), Reply::Written(_)));
+    (trio, leader, [(leader + 1) % 3, (leader + 2) % 3])
+}
+
+#[test]
+fn a_deposed_leader_reports_an_unknown_outcome_and_the_write_can_still_commit() {
+    let (mut trio, leader, followers) = settled();
+    followers.into_iter().for_each(|node| trio.stop(node));
+    let began = trio.now;
+    assert_eq!(write(&mut trio, leader, "k", "v"), Reply::Unknown);
+    assert!(trio.now.since(began) < Duration::from_secs(3), "{:?}", trio.now.since(began));
+    trio.start(followers[0]);
+    trio.run_until("the commit", |trio| trio.value(leader, PARTITION, b"k"));
+}
+
+#[test]
+fn a_leader_whose_followers_take_no_entries_gives_its_writes_up_and_accepts_no_more() {
+    let (mut trio, leader, followers) = settled();
+    let term = |trio: &Trio| trio.summary(leader, group()).map(|it| it.term);
+    let before = term(&trio);
+    // The write is accepted before the leader hears of the pressure, and arrives after the followers' next tick.
+    followers.into_iter().for_each(|node| trio.tell(node, Event::StorePressure(Pressure::STALLED)));
+    trio.now = trio.now + trio.settings.tick;
+    let command = put("k", "v");
+    let request = trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
+    assert_eq!(trio.run_until("a response", |trio| trio.answer(request)), Reply::Unknown);
+    assert_eq!(write(&mut trio, leader, "next", "v"), Reply::Refused(Refusal::Overloaded));
+    assert_eq!(term(&trio), before);
+
+    followers.into_iter().for_each(|it| trio.tell(it, Event::StorePressure(Pressure::default())));
+    trio.run_until("the commit", |trio| trio.value(leader, PARTITION, b"k"));
+    assert!(matches!(write(&mut trio, leader, "next", "v"), Reply::Written(_)));
+}

@@ -1,0 +1,230 @@
+//! Admits the values of one response to the response buffer.
+//!
+//! A value's size is known only after it has been read. A value that does not fit is dropped, and read again once there
+//! is memory for it. So a request that waits holds no value.
+//!
+//! A response that holds memory abandons its stalled reads while other requests wait for memory.
+
+use std::future::pending;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use kvapi::batch::BATCH_BYTES_MAX;
+use tokio::sync::OnceCell;
+use tokio::time::sleep;
+
+use super::limits::{ClientLimits, LARGE_ANSWER_BYTES};
+use super::quotas::{Quota, Share};
+
+/// How often a read is retried when another node has no memory to send the value, and after which pause.
+const RETRIES_MAX: usize = 4;
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// A response has stalled if it holds memory and no value has arrived for this long.
+const STALLED_AFTER: Duration = Duration::from_secs(1);
+/// How often a pending read checks for a stall.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
+
+/// The memory of a response that is being assembled.
+#[derive(Debug)]
+pub struct ResponseMemory<'a> {
+    quota: &'a Arc<Quota>,
+    value_bytes_max: usize,
+    deadline: Instant,
+    /// The number of values that the response will have.
+    values: usize,
+    state: Mutex<State>,
+    /// Concurrent reads share one wait. Waiting again while holding memory could deadlock.
+    waited: OnceCell<()>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// None while the response is small.
+    share: Option<Share>,
+    /// When it got its share, or the last value after that.
+    progress_at: Option<Instant>,
+    bytes: usize,
+    values: usize,
+}
+
+impl<'a> ResponseMemory<'a> {
+    /// For a response with this number of values.
+    pub fn new(
+        quota: &'a Arc<Quota>,
+        limits: &ClientLimits,
+        values: usize,
+        deadline: Instant,
+    ) -> Self {
+        let (state, waited) = (Mutex::default(), OnceCell::new());
+        Self { quota, value_bytes_max: limits.value_bytes_max, deadline, values, state, waited }
+    }
+
+    /// Reads a value and counts its `size`, which is none if the read was rejected as overloaded. Returns none if
+    /// there is no memory for the value before the deadline, or if the read was abandoned.
+    pub async fn read<T, F: Future<Output = T>>(
+        &self,
+        read: impl Fn() -> F,
+        size: impl Fn(&T) -> Option<usize>,
+    ) -> Option<T> {
+        let (mut has_waited, mut retries) = (false, 0);
+        loop {
+            let missing = {
+                let value = tokio::select! {
+                    biased;
+                    value = read() => value,
+                    () = self.stalled() => return None,
+                };
+                let is_late = || Instant::now() + RETRY_PAUSE >= self.deadline;
+                match size(&value) {
+                    Some(bytes) if self.try_add(bytes) => return Some(value),
+                    None if retries == RETRIES_MAX || is_late() => return Some(value),
+                    missing => missing,
+                }
+            };
+            match missing {
+                Some(_) if has_waited => return None,
+                Some(_) => has_waited = true,
+                None => {
+                    retries += 1;
+                    Box::pin(sleep(RETRY_PAUSE)).await;
+                }
+            }
+            // Boxed to keep the future of a get small.
+            if !Box::pin(self.wait(missing.unwrap_or(self.value_bytes_max))).await {
+                return None;
+            }
+        }
+    }
+
+    /// The bytes of the values so far.
+    pub fn bytes(&self) -> usize {
+        self.lock().bytes
+    }
+
+    /// The memory that the values take; none for a small response.
+    pub fn into_share(self) -> Option<Share> {
+        let State { share, bytes, .. } =
+            self.state.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut share = share?;
+        share.shrink_to(bytes);
+        Some(share)
+    }
+
+    /// Returns once the response has stalled on memory that other requests wait for, as with a key of an unavailable
+    /// partition.
+    async fn stalled(&self) {
+        if self.values <= 1 {
+            return pending().await;
+        }
+        loop {
+            Box::pin(sleep(CHECK_EVERY)).await;
+            if self.is_stalled() {
+                return;
+            }
+        }
+    }
+
+    fn is_stalled(&self) -> bool {
+        let state = self.lock();
+        state.progress_at.is_some_and(|at| at.elapsed() >= STALLED_AFTER)
+            && state.share.as_ref().is_some_and(Share::is_contended)
+    }
+
+    fn try_add(&self, bytes: usize) -> bool {
+        let mut state = self.lock();
+        let total = state.bytes + bytes;
+        if total >= LARGE_ANSWER_BYTES {
+            if state.share.is_none() {
+                state.share = self.quota.try_reserve(self.estimate(&state, bytes));
+            }
+            let fits = |share: &mut Share| total <= share.count() || share.overdraw_to(total);
+            if !state.share.as_mut().is_some_and(fits) {
+                return false;
+            }
+            state.progress_at = Some(Instant::now());
+        }
+        state.bytes = total;
+        state.values += 1;
+        true
+    }
+
+    /// Waits for memory, unless the response has some. Returns whether it has some now.
+    async fn wait(&self, bytes: usize) -> bool {
+        self.waited.get_or_init(|| self.reserve(bytes)).await;
+        self.lock().share.is_some()
+    }
+
+    async fn reserve(&self, bytes: usize) {
+        let estimate = {
+            let state = self.lock();
+            state.share.is_none().then(|| self.estimate(&state, bytes))
+        };
+        let Some(estimate) = estimate else { return };
+        if let Some(share) = self.quota.reserve(estimate, self.deadline).await {
+            let mut state = self.lock();
+            state.share = Some(share);
+            state.progress_at = Some(Instant::now());
+        }
+    }
+
+    /// The size of the whole response, if the other values are like the next one and those before it.
+    fn estimate(&self, state: &State, next_bytes: usize) -> usize {
+        let total = state.bytes + next_bytes;
+        let average = total.div_ceil(state.values + 1);
+        average.saturating_mul(self.values).min(BATCH_BYTES_MAX).max(total)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    fn later() -> Instant {
+        Instant::now() + Duration::from_secs(60)
+    }
+
+    #[tokio::test]
+    async fn a_value_that_does_not_fit_is_dropped_and_read_again() {
+        let (quota, value) = (Quota::new(4 * MIB), Arc::new(()));
+        let full = quota.take(4 * MIB).unwrap();
+        let memory = ResponseMemory::new(&quota, &ClientLimits::default(), 3, later());
+        let read = || std::future::ready(Arc::clone(&value));
+        let mut reading = Box::pin(memory.read(read, |_| Some(MIB)));
+        assert!(reading.as_mut().now_or_never().is_none());
+        assert_eq!(Arc::strong_count(&value), 1, "the waiting read holds the value");
+        drop(full);
+        assert!(reading.await.is_some());
+        assert_eq!(quota.used(), 3 * MIB, "the other values are expected to be as large");
+        assert_eq!(memory.into_share().unwrap().count(), MIB);
+    }
+
+    #[tokio::test]
+    async fn a_stalled_read_is_abandoned_while_another_request_waits() {
+        let quota = Quota::new(4 * MIB);
+        let memory = ResponseMemory::new(&quota, &ClientLimits::default(), 2, later());
+        assert!(memory.read(|| std::future::ready(()), |_| Some(2 * MIB)).await.is_some());
+        let mut other = Box::pin(quota.reserve(MIB, later()));
+        assert!(other.as_mut().now_or_never().is_none());
+        assert!(memory.read(pending::<()>, |_| Some(0)).await.is_none());
+        drop(memory);
+        assert!(other.await.is_some());
+    }
+
+    #[tokio::test]
+    async fn an_overloaded_read_is_retried_a_few_times() {
+        let (quota, reads) = (Quota::new(4 * MIB), Cell::new(0));
+        let memory = ResponseMemory::new(&quota, &ClientLimits::default(), 1, later());
+        let read = || std::future::ready(reads.replace(reads.get() + 1));
+        assert_eq!(memory.read(read, |_| None).await, Some(RETRIES_MAX));
+    }
+}

@@ -1,0 +1,30 @@
+//! Finds a connection whose unread responses hold memory that other requests wait for.
+
+use tokio::time::sleep;
+
+use super::app::App;
+use super::watchdog::Activity;
+use crate::frontend::quotas::ConnectionQuotas;
+use crate::frontend::reading::Progress;
+
+/// Returns when the connection should be closed. Sets no timer until the connection has a large response.
+pub async fn stalled(app: &App, activity: &Activity, quotas: &ConnectionQuotas) {
+    loop {
+        activity.large_response.notified().await;
+        let mut progress = Progress::starting_at(activity.bytes_written());
+        loop {
+            sleep(Progress::CHECK_EVERY).await;
+            let is_blocked = activity.is_write_blocked();
+            if !is_blocked && quotas.response_bytes() == 0 {
+                break;
+            }
+            // An HTTP/2 client can also stall by not opening its flow control window.
+            let waits_for_client = is_blocked || !activity.has_open_requests();
+            let responses = &quotas.get().unwrap_or(app.quotas()).answers;
+            let is_stalled = progress.is_stalled(activity.bytes_written());
+            if is_stalled && waits_for_client && responses.is_contended() {
+                return;
+            }
+        }
+    }
+}

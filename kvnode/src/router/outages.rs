@@ -1,0 +1,207 @@
+//! Limits what requests for a partition without a leader may hold while they wait.
+//!
+//! Every request waits out an election. Once a partition has failed all requests for longer than that, its requests
+//! need memory from a small pool to keep waiting. Without that memory, a request fails with `no-leader`, but only after
+//! a probe that started after the request has found no leader either.
+
+use std::collections::HashMap;
+use std::future::pending;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{PoisonError, RwLock};
+use std::time::{Duration, Instant};
+
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use kvcore::cluster::Health;
+use kvcore::{GroupId, Level};
+use placement::{NodeId, PartitionId};
+use tokio::time::{sleep, timeout_at};
+
+use super::Router;
+use super::coalesce::Coalesced;
+use super::route::{ATTEMPT, no_leader};
+use crate::rpc::error::RequestError;
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
+use crate::runtime::memory::{Memory, Permit, Pool, Purpose};
+use crate::transport::CallError;
+
+/// A partition is unavailable after it has failed all requests for this long: several election timeouts. Scaled.
+const UNAVAILABLE_AFTER: Duration = Duration::from_secs(2);
+/// Failures that are further apart belong to different outages. Longer than any attempt. Scaled.
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
+/// How long a probe waits for a node that is up, and for a node that is down. Scaled.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT_DOWN: Duration = Duration::from_millis(50);
+/// What a waiting request is assumed to hold beside its payload.
+const REQUEST_BYTES: usize = 16 << 10;
+/// A forwarded request of this size may be abandoned if its leader hangs.
+pub(super) const LARGE_REQUEST_BYTES: usize = 64 << 10;
+
+/// The partitions whose last request has failed.
+#[derive(Debug)]
+pub(super) struct Outages {
+    by_partition: RwLock<HashMap<PartitionId, Outage>>,
+    /// The number of outages. Requests skip the lock while there are none.
+    count: AtomicUsize,
+    /// The requests that wait for an unavailable partition or a hung leader.
+    pub waiting: Pool,
+    probes: Coalesced<PartitionId, bool>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Outage {
+    first_failure: Instant,
+    last_failure: Instant,
+}
+
+impl Outages {
+    pub fn new(memory: &Memory) -> Self {
+        Self {
+            by_partition: RwLock::default(),
+            count: AtomicUsize::new(0),
+            // An eighth of the default request buffer, where the payloads are counted too.
+            waiting: Pool::new(memory.pool(Purpose::Writes).limit() / 4),
+            probes: Coalesced::default(),
+        }
+    }
+}
+
+impl Router {
+    /// Records that a request to each of these partitions has not reached a leader.
+    pub(super) fn note_failures(&self, partitions: &[PartitionId]) {
+        if partitions.is_empty() {
+            return;
+        }
+        let (now, forgotten_after) = (Instant::now(), self.node.view().scaled(FORGOTTEN_AFTER));
+        let new = Outage { first_failure: now, last_failure: now };
+        let mut outages = self.outages.by_partition.write().unwrap_or_else(PoisonError::into_inner);
+        for partition in partitions {
+            let outage = outages.entry(*partition).or_insert(new);
+            if now.saturating_duration_since(outage.last_failure) >= forgotten_after {
+                *outage = new;
+            }
+            outage.last_failure = now;
+        }
+        self.outages.count.store(outages.len(), Ordering::Relaxed);
+    }
+
+    /// Records that the leaders of these partitions have responded.
+    pub(super) fn note_successes(&self, partitions: &[PartitionId]) {
+        if self.find_outage(partitions, |_| true).is_none() {
+            return;
+        }
+        let mut outages = self.outages.by_partition.write().unwrap_or_else(PoisonError::into_inner);
+        for partition in partitions {
+            outages.remove(partition);
+        }
+        self.outages.count.store(outages.len(), Ordering::Relaxed);
+    }
+
+    /// The first of these partitions that has failed all requests for longer than an election takes.
+    pub(super) fn first_unavailable(&self, partitions: &[PartitionId]) -> Option<PartitionId> {
+        self.find_outage(partitions, |outage| {
+            outage.first_failure.elapsed() >= self.node.view().scaled(UNAVAILABLE_AFTER)
+                && outage.last_failure.elapsed() < self.node.view().scaled(FORGOTTEN_AFTER)
+        })
+    }
+
+    fn find_outage(
+        &self,
+        partitions: &[PartitionId],
+        is_wanted: impl Fn(Outage) -> bool,
+    ) -> Option<PartitionId> {
+        if self.outages.count.load(Ordering::Relaxed) == 0 {
+            return None;
+        }
+        let outages = self.outages.by_partition.read().unwrap_or_else(PoisonError::into_inner);
+        partitions.iter().copied().find(|it| outages.get(it).copied().is_some_and(&is_wanted))
+    }
+
+    /// Lets a request for an unavailable partition continue: with a permit to wait, or because there is a leader again.
+    pub(super) async fn admit_in_outage(
+        &self,
+        partition: PartitionId,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<Option<Permit>, RequestError> {
+        let permit = self.outages.waiting.try_reserve(REQUEST_BYTES + bytes);
+        if permit.is_none() {
+            self.require_leader(partition, deadline).await?;
+        }
+        Ok(permit)
+    }
+
+    /// Fails unless a probe finds the partition's leader. Concurrent callers share a probe.
+    pub(super) async fn require_leader(
+        &self,
+        partition: PartitionId,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        let probe = self.outages.probes.ask(&partition, Box::pin(self.find_leader(partition)));
+        let found = timeout_at(deadline.into(), probe).await;
+        if found.unwrap_or(false) {
+            self.note_successes(&[partition]);
+            return Ok(());
+        }
+        self.note_failures(&[partition]);
+        Err(no_leader(GroupId::of_partition(partition)))
+    }
+
+    /// Whether any replica confirms that it leads the partition.
+    async fn find_leader(&self, partition: PartitionId) -> bool {
+        let Some(view) = self.view() else { return false };
+        let group = GroupId::of_partition(partition);
+        let mut nodes: Vec<NodeId> = view.state.members(group).iter().map(|it| it.node).collect();
+        let leader = self.known_leader(group).filter(|leader| !nodes.contains(leader));
+        nodes.extend(leader);
+        let mut responses = FuturesUnordered::new();
+        for node in nodes {
+            let is_up = view.node(node).is_none_or(|record| record.health == Health::Up);
+            let timeout = if is_up { PROBE_TIMEOUT } else { PROBE_TIMEOUT_DOWN };
+            responses.push(self.leads(node, partition, timeout));
+        }
+        while let Some(leads) = responses.next().await {
+            if leads {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn leads(&self, node: NodeId, partition: PartitionId, timeout: Duration) -> bool {
+        // Older nodes cannot be probed.
+        if self.node.view().with(|view| view.is_none_or(|view| view.state.level < Level::FOURTH)) {
+            return true;
+        }
+        let deadline = Instant::now() + self.node.view().scaled(timeout);
+        match node == self.node.id() {
+            true => self.store.read_index(partition, deadline).await.is_ok(),
+            false => self.read_index(node, partition, deadline).await.is_some(),
+        }
+    }
+
+    /// Forwards a large request. The call ends early, with an unknown outcome, if the node no longer confirms that it
+    /// leads and too many other requests are waiting already.
+    pub(super) async fn forward_large(
+        &self,
+        node: NodeId,
+        partition: PartitionId,
+        request: PeerRequest,
+        deadline: Instant,
+    ) -> Result<PeerAnswer, CallError> {
+        let bytes = request.size();
+        let abandoned = async {
+            sleep(self.node.view().scaled(ATTEMPT)).await;
+            while self.leads(node, partition, ATTEMPT).await {
+                sleep(self.node.view().scaled(ATTEMPT)).await;
+            }
+            if let Some(_permit) = self.outages.waiting.try_reserve(REQUEST_BYTES + bytes) {
+                pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            response = self.peers.call(node, request, deadline) => response,
+            () = abandoned => Err(CallError::Deadline),
+        }
+    }
+}

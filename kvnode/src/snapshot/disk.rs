@@ -1,0 +1,95 @@
+//! Admits incoming snapshots to the disk, so that together they stay clear of the reserve.
+//!
+//! A returning node installs each snapshot beside the old data of its partition, which is freed afterwards. So transfers
+//! advance no faster than space comes back, and leave room for the compactions that free it.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use storage::{Database, DiskGuard};
+
+/// Transfers always leave one part in so many of the reserve on top of it, for what is written meanwhile.
+const MARGIN_SHARE: u64 = 16;
+/// No disk is larger. It keeps the sum of the claims from overflowing, whatever size a peer announces.
+const CLAIM_BYTES_MAX: u64 = 1 << 50;
+
+/// The disk space that the running transfers still need. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(super) struct DiskClaims {
+    database: Database,
+    disk: Arc<DiskGuard>,
+    total: Arc<AtomicU64>,
+}
+
+/// The bytes that one transfer has yet to write, released when it is dropped.
+#[derive(Debug)]
+pub(super) struct Claim {
+    claims: DiskClaims,
+    bytes: u64,
+}
+
+/// Whether a claim fits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fit {
+    Now,
+    /// Perhaps when space has been reclaimed, or other transfers have ended.
+    Later,
+    No,
+}
+
+impl DiskClaims {
+    pub fn new(database: Database, disk: Arc<DiskGuard>) -> Self {
+        Self { database, disk, total: Arc::default() }
+    }
+
+    /// A claim of no bytes.
+    pub fn claim(&self) -> Claim {
+        Claim { claims: self.clone(), bytes: 0 }
+    }
+}
+
+impl Claim {
+    /// Changes the claim, or releases it if it does not fit. Queries the file system, and may flush the memtables.
+    pub fn resize(&mut self, bytes: u64, may_wait: bool) -> io::Result<Fit> {
+        let DiskClaims { database, disk, total } = &self.claims;
+        let bytes = bytes.min(CLAIM_BYTES_MAX);
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        let others = total.fetch_add(bytes, Ordering::Relaxed) - before;
+        total.fetch_sub(before, Ordering::Relaxed);
+        let margin = database.unflushed_bytes() + disk.reserve() / MARGIN_SHARE;
+        let is_reclaiming = may_wait && database.is_reclaiming();
+        // A running transfer whose estimate has risen a little does not wait for compactions again.
+        let is_new = bytes / 2 >= before;
+        let needed = match (bytes > before, is_reclaiming && is_new) {
+            (false, _) => margin,
+            (true, false) => margin + others + bytes,
+            (true, true) => disk.reserve().saturating_add(margin + others + bytes),
+        };
+        if disk.has_room_for(needed)? {
+            return Ok(Fit::Now);
+        }
+        total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
+        // Without the other claims it may fit once those have freed the old data of their partitions.
+        let can_improve = is_reclaiming || (may_wait && others > 0 && disk.has_room_for(0)?);
+        if can_improve {
+            return Ok(Fit::Later);
+        }
+        // An idle node never flushes, so its WAL and its memtables would also keep the next attempt out.
+        database.free_log_files(disk.reserve() / 8, disk.space()?.available);
+        Ok(Fit::No)
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.claims.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// The disk space for the rest of a snapshot of `total` bytes, if it compresses like the `received` bytes, which took
+/// `on_disk`.
+pub(super) fn disk_bytes_left(total: u64, received: u64, on_disk: u64) -> u64 {
+    let ratio = (on_disk as f64 / received.max(1) as f64).min(1.0);
+    (total.saturating_sub(received) as f64 * ratio) as u64
+}

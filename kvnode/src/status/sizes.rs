@@ -1,0 +1,220 @@
+//! The bytes that a change moves, and whether they fit on the disks.
+//!
+//! Sizes are those on disk: compressed, and without garbage. They come from the replicas that respond, so a dead node's
+//! data is measured on the other nodes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvapi::plans::DiskRoom;
+use kvcore::report::{NodeReport, ReplicaReport, Reports};
+use migration::readable_bytes;
+use placement::{Change, NodeId, PartitionId, RingPlan};
+use thiserror::Error;
+
+use crate::view::View;
+
+/// A node has too little free space for the replicas that it would receive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error(
+    "node {node} would receive {} but has only {} available",
+    readable_bytes(*needed),
+    readable_bytes(*available)
+)]
+pub struct Shortage {
+    /// The node.
+    pub node: NodeId,
+    /// Bytes that it would receive.
+    pub needed: u64,
+    /// Bytes that are free, without the reserve.
+    pub available: u64,
+}
+
+/// How many bytes nodes hold, receive and give up in a plan.
+#[derive(Debug)]
+pub struct Sizes {
+    nodes: BTreeMap<NodeId, NodeSizes>,
+    /// The first node on which the plan does not fit.
+    pub shortage: Option<Shortage>,
+    /// Nodes that did not report, so the sizes may be too low.
+    pub silent: Vec<NodeId>,
+}
+
+/// What a plan means for one node.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct NodeSizes {
+    /// Bytes that it holds now.
+    pub before: u64,
+    /// Bytes that it receives.
+    pub gained: u64,
+    /// The same before compression, which is how they are sent and throttled.
+    pub transferred: u64,
+    /// Bytes that it gives up.
+    pub lost: u64,
+    /// Its disk, if it reported.
+    pub disk: Option<DiskRoom>,
+}
+
+/// The size of each partition, by its largest replica.
+struct Partitions(BTreeMap<PartitionId, PartitionSize>);
+
+#[derive(Clone, Copy, Default)]
+struct PartitionSize {
+    on_disk: u64,
+    uncompressed: u64,
+}
+
+impl Sizes {
+    pub(super) fn new(view: &View, plan: &RingPlan, reports: &Reports) -> Self {
+        let partitions = Partitions::new(reports);
+        let held = partitions.held(view);
+        let mut nodes: BTreeMap<NodeId, NodeSizes> = BTreeMap::new();
+        for (node, bytes) in held {
+            nodes.entry(node).or_default().before = bytes;
+        }
+        let mut received: BTreeMap<NodeId, BTreeSet<PartitionId>> = BTreeMap::new();
+        for difference in &plan.diff.partitions {
+            let size = partitions.get(difference.partition);
+            for node in difference.gained.iter() {
+                received.entry(*node).or_default().insert(difference.partition);
+                let sizes = nodes.entry(*node).or_default();
+                sizes.gained = sizes.gained.saturating_add(size.on_disk);
+                sizes.transferred = sizes.transferred.saturating_add(size.uncompressed);
+            }
+            for node in difference.lost.iter() {
+                let sizes = nodes.entry(*node).or_default();
+                sizes.lost = sizes.lost.saturating_add(size.on_disk);
+            }
+        }
+        let mut shortage = None;
+        for (node, report) in reports.iter().filter(|(_, report)| report.disk_total > 0) {
+            let needed = received.get(node).map_or(0, |it| partitions.needed(report, it));
+            shortage = shortage.or(Shortage::of(*node, report, needed));
+            nodes.entry(*node).or_default().disk = Some(DiskRoom {
+                available: report.disk_available,
+                available_after: report.disk_available.saturating_sub(needed),
+                reserve: report.disk_reserve,
+                total: report.disk_total,
+            });
+        }
+        let is_lost = |node: NodeId| plan.changes.iter().any(|it| it.lost() == Some(node));
+        let is_silent = |node: &NodeId| {
+            view.state.nodes.contains_key(node) && !reports.contains_key(node) && !is_lost(*node)
+        };
+        let touched = plan.nodes.iter().map(|movement| movement.node);
+        let owners = view.ring.nodes().iter().map(|node| node.id);
+        let silent: BTreeSet<NodeId> = touched.chain(owners).filter(is_silent).collect();
+        Self { nodes, shortage, silent: silent.into_iter().collect() }
+    }
+
+    /// The sizes of one node.
+    #[must_use]
+    pub fn of(&self, node: NodeId) -> NodeSizes {
+        self.nodes.get(&node).copied().unwrap_or_default()
+    }
+
+    /// Bytes that all nodes receive together.
+    #[must_use]
+    pub fn gained_by_all(&self) -> u64 {
+        sum(self.nodes.values().map(|it| it.gained))
+    }
+}
+
+impl Shortage {
+    fn of(node: NodeId, report: &NodeReport, needed: u64) -> Option<Self> {
+        let available = report.disk_available.saturating_sub(report.disk_reserve);
+        (report.disk_total > 0 && needed > available).then_some(Self { node, needed, available })
+    }
+
+    /// The shortages of all nodes that could not take over the replicas of `old`.
+    #[must_use]
+    pub fn of_replacing(view: &View, reports: &Reports, old: NodeId) -> Vec<Self> {
+        let partitions = Partitions::new(reports);
+        let all = view.ring.partition_bits().partitions();
+        let owned: BTreeSet<PartitionId> =
+            all.filter(|it| view.owners(*it).any(|owner| owner == old)).collect();
+        let shortage = |(node, report): (&NodeId, &NodeReport)| {
+            Self::of(*node, report, partitions.needed(report, &owned))
+        };
+        reports.iter().filter_map(shortage).collect()
+    }
+
+    /// The shortage that joining these spares would cause.
+    ///
+    /// Planning takes long on a large ring. So spares are assumed to fit if each has space for the data of the fullest
+    /// member, times its own weight.
+    #[must_use]
+    pub fn of_joining(view: &View, reports: &Reports, spares: &[NodeId]) -> Option<Self> {
+        if spares.is_empty() {
+            return None;
+        }
+        let fullest = Partitions::new(reports).held(view).into_values().max()?;
+        let specs: Vec<_> = spares.iter().filter_map(|node| view.state.spec(*node)).collect();
+        specs.iter().find_map(|spec| {
+            let needed = fullest.saturating_mul(u64::from(spec.weight.get()));
+            Self::of(spec.id, reports.get(&spec.id)?, needed)
+        })?;
+        let changes: Vec<Change> = specs.into_iter().map(Change::Join).collect();
+        let plan =
+            placement::plan(&view.state.ring, &changes, &view.state.settings.rules()).ok()?;
+        Sizes::new(view, &plan, reports).shortage
+    }
+}
+
+impl Partitions {
+    fn new(reports: &Reports) -> Self {
+        let mut sizes: BTreeMap<PartitionId, PartitionSize> = BTreeMap::new();
+        for (replica, on_disk) in reports.values().flat_map(sizes_on_disk) {
+            let size = sizes.entry(replica.partition).or_default();
+            size.on_disk = size.on_disk.max(on_disk);
+            size.uncompressed = size.uncompressed.max(replica.bytes);
+        }
+        Self(sizes)
+    }
+
+    fn get(&self, partition: PartitionId) -> PartitionSize {
+        self.0.get(&partition).copied().unwrap_or_default()
+    }
+
+    /// The bytes that each member owns.
+    fn held(&self, view: &View) -> BTreeMap<NodeId, u64> {
+        let mut held: BTreeMap<NodeId, u64> = BTreeMap::new();
+        for partition in view.ring.partition_bits().partitions() {
+            for node in view.owners(partition) {
+                let bytes = held.entry(node).or_default();
+                *bytes = bytes.saturating_add(self.get(partition).on_disk);
+            }
+        }
+        held
+    }
+
+    /// The free space that a node needs for these partitions. It may have some already, from an earlier plan.
+    fn needed(&self, report: &NodeReport, partitions: &BTreeSet<PartitionId>) -> u64 {
+        let present = sizes_on_disk(report).filter(|(it, _)| partitions.contains(&it.partition));
+        let all = sum(partitions.iter().map(|it| self.get(*it).on_disk));
+        all.saturating_sub(sum(present.map(|(_, bytes)| bytes)))
+    }
+}
+
+/// A node's replicas, each with the bytes that it would take on another disk.
+///
+/// Below feature level 14, a node reports only the size of all its files. That gives the compression ratio, unless
+/// nothing is flushed yet. What exceeds the uncompressed size is garbage.
+fn sizes_on_disk(report: &NodeReport) -> impl Iterator<Item = (&ReplicaReport, u64)> {
+    let uncompressed = sum(report.replicas.iter().map(|it| it.bytes));
+    let estimate = move |bytes: u64| match (1..uncompressed).contains(&report.data_bytes) {
+        true => {
+            let scaled = u128::from(bytes) * u128::from(report.data_bytes);
+            u64::try_from(scaled / u128::from(uncompressed)).unwrap_or(bytes)
+        }
+        false => bytes,
+    };
+    report.replicas.iter().map(move |replica| {
+        let reported = report.live_bytes.get(&replica.partition).copied();
+        (replica, reported.unwrap_or_else(|| estimate(replica.bytes)))
+    })
+}
+
+/// Other nodes report the sizes, so they may be arbitrarily large.
+fn sum(sizes: impl Iterator<Item = u64>) -> u64 {
+    sizes.fold(0, u64::saturating_add)
+}

@@ -1,0 +1,69 @@
+//! Events and tokens in the form in which the queues of watchers share them.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Instant;
+
+use kvcore::outline::Anchor;
+use kvcore::partition::KeyEvent;
+use placement::{NodeId, PartitionId};
+
+use super::Scope;
+use super::budget::{Charge, Part};
+use super::token::Position;
+
+/// The allocations of a batch, a token or a key, beyond their contents.
+const OVERHEAD_BYTES: usize = 64;
+
+/// A change of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Item {
+    /// The key's partition.
+    pub partition: PartitionId,
+    /// What happened.
+    pub event: KeyEvent,
+    /// A log entry that is at least as new. Since feature level 8.
+    pub anchor: Option<Anchor>,
+    /// A node that has applied the change.
+    pub source: NodeId,
+}
+
+/// The events of one response, ordered by partition and version.
+#[derive(Debug)]
+pub(super) struct Batch {
+    pub items: Box<[Item]>,
+    pub created_at: Instant,
+    _charge: Charge,
+}
+
+/// An encoded resume token.
+#[derive(Debug)]
+pub(super) struct Token {
+    pub text: Arc<str>,
+    pub created_at: Instant,
+    _charge: Charge,
+}
+
+impl Batch {
+    /// The events of each partition must be in order.
+    pub fn new(mut items: Vec<Item>, queues: &Part) -> Arc<Self> {
+        items.sort_by_key(|item| item.partition);
+        let bytes = |item: &Item| size_of::<Item>() + OVERHEAD_BYTES + item.event.key.len();
+        let charge = queues.charge(OVERHEAD_BYTES + items.iter().map(bytes).sum::<usize>());
+        Arc::new(Self { items: items.into(), created_at: Instant::now(), _charge: charge })
+    }
+
+    /// The indexes of the items in a scope.
+    pub fn range(&self, scope: Scope) -> Range<usize> {
+        let before = |end: u32| self.items.partition_point(|item| item.partition.get() < end);
+        before(scope.first)..before(scope.first + scope.count)
+    }
+}
+
+impl Token {
+    pub fn new(position: &Position, queues: &Part) -> Arc<Self> {
+        let text: Arc<str> = position.encode().into();
+        let charge = queues.charge(OVERHEAD_BYTES + text.len());
+        Arc::new(Self { text, created_at: Instant::now(), _charge: charge })
+    }
+}

@@ -1,0 +1,124 @@
+//! Reads stored events for a watcher that is behind, because it has resumed or was too slow.
+//!
+//! A watcher requests a page from each origin when its queue is empty. The read runs in its own task and puts the page
+//! into the queue, where it is charged and can be dropped, even if the watcher stops reading.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvcore::{LogIndex, Version};
+use placement::NodeId;
+use tokio::time::sleep;
+
+use super::batch::Item;
+use super::feed::Feed;
+use super::reader::{Cursor, Queue, Reader};
+use super::{Shared, State};
+use crate::rpc::events::{EventCursor, EventsFound, ON_THE_WAY};
+
+/// The pause before a failed read is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// The partitions that one request reads. Failed partitions are read apart from the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Source {
+    node: NodeId,
+    is_retry: bool,
+}
+
+impl Source {
+    /// None if the watcher is not behind, or has to wait until the partition is available.
+    fn of(cursor: &Cursor, feed: &Feed) -> Option<Self> {
+        let is_parked = cursor.has_failed && feed.is_unavailable();
+        (cursor.after < feed.through && !is_parked)
+            .then_some(Self { node: feed.origin, is_retry: cursor.has_failed })
+    }
+}
+
+/// Reads one page for a watcher, and returns `source`.
+pub(super) async fn read_page(shared: Arc<Shared>, reader: Arc<Reader>, source: Source) -> Source {
+    if source.is_retry {
+        sleep(RETRY_PAUSE).await;
+    }
+    let _slot = shared.page_reads.acquire(source.node).await;
+    // The origins may have changed during the wait.
+    let cursors = shared.state().cursors(&reader, source);
+    if !cursors.is_empty() {
+        let now = Instant::now();
+        let found = shared.router.events(source.node, cursors.clone(), now, ON_THE_WAY).await;
+        let mut state = shared.state();
+        state.trim_queues(&shared.budget);
+        reader.update(|queue| state.take_page(queue, source.node, &cursors, found));
+        state.offer_first_token(&reader, &shared.budget);
+    }
+    source
+}
+
+impl State {
+    /// Where a watcher can read what it has missed.
+    pub(super) fn sources(&self, reader: &Reader) -> BTreeSet<Source> {
+        let queue = reader.queue();
+        let cursors = queue.cursors.iter();
+        cursors.filter_map(|(id, cursor)| Source::of(cursor, self.feeds.get(id)?)).collect()
+    }
+
+    /// The cursors to read from a source, ordered by partition.
+    fn cursors(&self, reader: &Reader, source: Source) -> Vec<EventCursor> {
+        let queue = reader.queue();
+        let cursors = queue.cursors.iter().filter_map(|(partition, cursor)| {
+            let feed = self.feeds.get(partition)?;
+            (Source::of(cursor, feed) == Some(source))
+                .then(|| feed.cursor(*partition, cursor.after, LogIndex(0)))
+        });
+        cursors.collect()
+    }
+
+    fn take_page(
+        &mut self,
+        queue: &mut Queue,
+        source: NodeId,
+        requested: &[EventCursor],
+        found: EventsFound,
+    ) {
+        if queue.is_over {
+            return;
+        }
+        let requested_after = |partition| {
+            let index = requested.binary_search_by_key(&partition, |it| it.partition).ok()?;
+            Some(requested[index].after)
+        };
+        for partition in found.gone {
+            if let Some(after) = requested_after(partition)
+                && let Some(feed) = self.feeds.get_mut(&partition)
+            {
+                // The next request with this position gets 410 without a read.
+                feed.kept_after = feed.kept_after.max(Version(after.get().saturating_add(1)));
+                queue.is_over = true;
+            }
+        }
+        let (mut items, mut has_advanced) = (Vec::new(), false);
+        for news in found.news {
+            let partition = news.partition;
+            let Some(start) = requested_after(partition) else { continue };
+            let Some(feed) = self.feeds.get(&partition) else { continue };
+            let Some((after, through)) =
+                queue.advance(partition, start..=news.through, feed.through)
+            else {
+                continue;
+            };
+            has_advanced = true;
+            let anchor = found.anchors.get(&partition).copied();
+            let events = news.events.into_iter();
+            let events = events.filter(|event| after < event.version && event.version <= through);
+            items.extend(events.map(|event| Item { partition, event, anchor, source }));
+        }
+        queue.push_own(items);
+        // A full page omits partitions, so only an empty page shows a failure.
+        if !has_advanced {
+            for EventCursor { partition, .. } in requested {
+                queue.cursors.entry(*partition).and_modify(|cursor| cursor.has_failed = true);
+            }
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! The state of one followed partition. All retries and back-offs are here, so they concern that partition alone.
+
+use std::time::{Duration, Instant};
+
+use kvcore::outline::Anchor;
+use kvcore::{LogIndex, Version};
+use placement::{NodeId, PartitionId};
+
+use super::anchors::{Anchored, Verdict};
+use crate::rpc::error::RequestError;
+use crate::rpc::events::{EventCursor, Kept};
+
+/// How often retention is renewed. It lasts 15 minutes.
+const RENEW_EVERY: Duration = Duration::from_secs(210);
+/// Spreads the renewals of 4,096 partitions over half a minute.
+const RENEW_SPACING: Duration = Duration::from_millis(8);
+/// The first back-off. It doubles with each failure.
+const BACKOFF: Duration = Duration::from_millis(50);
+/// Short, because changes between a partition's recovery and the next renewal may not be recorded.
+const POLL_BACKOFF_MAX: Duration = Duration::from_millis(400);
+const RENEW_BACKOFF_MAX: Duration = Duration::from_secs(5);
+
+/// A followed partition.
+#[derive(Debug)]
+pub(super) struct Feed {
+    /// Whether `through` is set. Watchers register only with started feeds.
+    pub is_started: bool,
+    /// All events up to this version have been passed to the watchers.
+    pub through: Version,
+    /// No entry up to this index has a later event.
+    pub seen: LogIndex,
+    /// The version from which replicas know that events are kept; 0 if the feed started without a leader.
+    kept_since: Version,
+    /// A position before this version has expired.
+    pub kept_after: Version,
+    /// The node that last served the partition. Earlier events and values are read there.
+    pub origin: NodeId,
+    pub anchored: Anchored,
+    /// When the last watcher left.
+    pub unwatched_since: Option<Instant>,
+    pub poll: Poll,
+    pub renewal: Renewal,
+}
+
+/// The requests for a partition's events.
+#[derive(Debug)]
+pub(super) struct Poll {
+    /// The request in progress.
+    pub request: Option<u64>,
+    /// The nodes that have failed in this pass over the replicas.
+    pub failed: Vec<NodeId>,
+    /// Consecutive passes in which all replicas failed.
+    failed_passes: u32,
+    retry_at: Instant,
+}
+
+/// The requests that make a partition keep its events.
+#[derive(Debug)]
+pub(super) struct Renewal {
+    /// When the request in progress began.
+    pub running_since: Option<Instant>,
+    /// When the last successful request began.
+    pub succeeded_at: Option<Instant>,
+    /// Why the last request failed.
+    pub error: Option<RequestError>,
+    /// Consecutive failures.
+    pub failures: u32,
+    /// A watcher of only this partition waits, so the request does not queue behind others.
+    pub is_urgent: bool,
+    due_at: Instant,
+}
+
+impl Feed {
+    pub fn new(here: NodeId, now: Instant) -> Self {
+        Self {
+            is_started: false,
+            through: Version(0),
+            seen: LogIndex(0),
+            kept_since: Version(0),
+            kept_after: Version(0),
+            origin: here,
+            anchored: Anchored::default(),
+            unwatched_since: None,
+            poll: Poll { request: None, failed: Vec::new(), failed_passes: 0, retry_at: now },
+            renewal: Renewal {
+                running_since: None,
+                succeeded_at: None,
+                error: None,
+                failures: 0,
+                is_urgent: false,
+                due_at: now,
+            },
+        }
+    }
+
+    /// Whether no replica that this node can reach is in contact with a leader.
+    pub fn is_unavailable(&self) -> bool {
+        self.poll.failed_passes > 0
+    }
+
+    /// The cursor for the events after a version.
+    pub fn cursor(&self, partition: PartitionId, after: Version, seen: LogIndex) -> EventCursor {
+        EventCursor { partition, after, kept_since: self.kept_since, seen }
+    }
+
+    pub fn is_poll_due(&self, now: Instant) -> bool {
+        self.is_started && self.poll.request.is_none() && self.poll.retry_at <= now
+    }
+
+    /// A replica that is in contact with a leader has responded.
+    pub fn poll_succeeded(&mut self, node: NodeId, now: Instant) {
+        if self.is_unavailable() && self.renewal.failures > 0 {
+            self.renewal.due_at = now;
+        }
+        self.origin = node;
+        self.poll.failed.clear();
+        self.poll.failed_passes = 0;
+    }
+
+    /// Every replica has failed.
+    pub fn back_off(&mut self, now: Instant) {
+        self.poll.retry_at = now + backoff(self.poll.failed_passes, POLL_BACKOFF_MAX);
+        self.poll.failed.clear();
+        self.poll.failed_passes = self.poll.failed_passes.saturating_add(1);
+    }
+
+    /// An unavailable partition is not renewed: polls notice its recovery at a lower cost.
+    pub fn is_renewal_due(&self, now: Instant) -> bool {
+        self.renewal.running_since.is_none()
+            && self.renewal.due_at <= now
+            && self.unwatched_since.is_none()
+            && !self.is_unavailable()
+    }
+
+    /// The leader has confirmed the renewal in progress.
+    pub fn renewed(&mut self, partition: PartitionId, kept: Kept, leader: NodeId, now: Instant) {
+        if !std::mem::replace(&mut self.is_started, true) {
+            (self.through, self.kept_since, self.origin) = (kept.since, kept.since, leader);
+        }
+        self.kept_after = self.kept_after.max(kept.after);
+        self.anchored.set_log(kept.log);
+        let renewal = &mut self.renewal;
+        renewal.succeeded_at = renewal.running_since.take();
+        (renewal.error, renewal.failures, renewal.is_urgent) = (None, 0, false);
+        renewal.due_at = now + RENEW_EVERY + RENEW_SPACING * partition.get();
+    }
+
+    /// The renewal in progress has failed.
+    pub fn renewal_failed(&mut self, error: RequestError, now: Instant) {
+        let renewal = &mut self.renewal;
+        renewal.due_at = now + backoff(renewal.failures, RENEW_BACKOFF_MAX);
+        (renewal.running_since, renewal.error) = (None, Some(error));
+        renewal.failures = renewal.failures.saturating_add(1);
+    }
+
+    /// Starts the feed of an unavailable partition at the newest version that a replica has reported, or at 0.
+    ///
+    /// Every later write has a higher version. If such a write is applied before the partition keeps events, the
+    /// replicas report a gap, and the watchers are told that history was lost.
+    pub fn start_unavailable(&mut self, newest: Option<(Version, NodeId)>, now: Instant) {
+        (self.through, self.origin) = newest.unwrap_or((Version(0), self.origin));
+        self.is_started = true;
+        self.back_off(now);
+    }
+
+    /// Checks the anchor of a token that arrived at `since`, and requests the leader's log if that is needed.
+    pub fn check_anchor(&mut self, anchor: Anchor, since: Instant) -> Verdict {
+        // The token may be from a node that was ahead of this one. A leader that has committed a command since is not behind.
+        let is_log_current = self.renewal.succeeded_at.is_some_and(|at| at >= since);
+        let verdict = self.anchored.check(anchor, is_log_current);
+        if verdict == Verdict::Unknown && self.renewal.failures == 0 {
+            self.renewal.due_at = self.renewal.due_at.min(since);
+        }
+        verdict
+    }
+}
+
+fn backoff(failures: u32, max: Duration) -> Duration {
+    BACKOFF.saturating_mul(2u32.saturating_pow(failures)).min(max)
+}

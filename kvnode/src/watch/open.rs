@@ -1,0 +1,244 @@
+//! Opens a watch. It waits for each partition until the partition keeps events, or is known to be unavailable.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvcore::outline::Anchor;
+use placement::PartitionId;
+use tokio::sync::SemaphorePermit;
+use tokio::time::{timeout, timeout_at};
+
+use super::anchors::Verdict;
+use super::feed::Feed;
+use super::reader::{CURSOR_BYTES, Cursor, Interest, Reader};
+use super::token::{History, Position};
+use super::{Hold, Scope, Shared, State, WatchError, Watches, Watching, follow};
+use crate::rpc::error::RequestError;
+
+/// How long a resumed watch waits to learn whether its token has expired. If it learns that later, its stream ends.
+const FIRST_PAGES_WAIT: Duration = Duration::from_millis(500);
+
+/// A request for a watch.
+struct Opening<'a> {
+    scope: Scope,
+    history: History,
+    interest: &'a Interest,
+    from: Option<&'a Position>,
+    /// The token's anchors that are not confirmed yet.
+    anchors: Vec<(PartitionId, Anchor)>,
+    since: Instant,
+}
+
+/// What a request waits for in a partition.
+#[derive(Clone, Copy, Debug)]
+enum Awaited {
+    Start,
+    /// A successful renewal, because all partitions of the watch have started without one.
+    Retention,
+    Anchor(Anchor),
+}
+
+/// The result of an attempt to register.
+enum Step {
+    Wait(PartitionId, Awaited),
+    Reject(WatchError),
+    /// With the first token, if the watch is new.
+    Registered(Arc<Reader>, Option<Arc<str>>),
+}
+
+impl Watches {
+    /// Begins to watch keys, from now on or from where a token says.
+    ///
+    /// # Errors
+    /// [`WatchError`].
+    pub async fn begin(
+        &self,
+        interest: Interest,
+        from: Option<Position>,
+        deadline: Instant,
+    ) -> Result<Watching, WatchError> {
+        let (shared, from) = (&self.shared, from.as_ref());
+        let view = shared.router.view().ok_or(RequestError::NotInitialised)?;
+        let (scope, history) = (Scope::of(&view, &interest.prefix), History::of(&view));
+        // A token of another history is too old, whatever it is for: clusters are restored with other partitions.
+        let known = from.filter(|from| from.history == history);
+        if known.is_some_and(|from| !scope.is_of(from)) {
+            return Err(WatchError::OtherKeys);
+        }
+        let mut anchors = known.map(|from| from.anchors.clone()).unwrap_or_default();
+        anchors.retain(|(partition, _)| scope.has(*partition));
+        let since = Instant::now();
+        let mut opening = Opening { scope, history, interest: &interest, from, anchors, since };
+        let mut hold = Hold::new(shared, scope);
+        let (reader, first_token, _slot) = loop {
+            let slot = match known {
+                Some(_) => Some(shared.resume_slot(scope, deadline).await?),
+                None => None,
+            };
+            match shared.try_register(&mut opening, &mut hold) {
+                Step::Registered(reader, first_token) => break (reader, first_token, slot),
+                Step::Reject(error) => return Err(error),
+                Step::Wait(partition, awaited) => {
+                    drop(slot);
+                    shared.wait(partition, awaited, since, deadline).await?;
+                }
+            }
+        };
+        let mut watching = Watching::new(hold, reader, history, first_token);
+        if known.is_some() {
+            let _ = timeout(FIRST_PAGES_WAIT, watching.read_first_pages()).await;
+            if let Some(error) = shared.state().expiry_error(&opening) {
+                return Err(error);
+            }
+        }
+        Ok(watching)
+    }
+}
+
+impl Shared {
+    /// Limits the watches that resume at a time, as after a node has failed, so that their cursors fit.
+    async fn resume_slot(
+        &self,
+        scope: Scope,
+        deadline: Instant,
+    ) -> Result<SemaphorePermit<'_>, RequestError> {
+        let cursors = scope.count.min(resuming_cursors_max(self.budget.cursors.limit()));
+        let slot = timeout_at(deadline.into(), self.resuming.acquire_many(cursors)).await;
+        slot.ok().and_then(Result::ok).ok_or(RequestError::Overloaded)
+    }
+
+    fn try_register(self: &Arc<Self>, opening: &mut Opening<'_>, hold: &mut Hold) -> Step {
+        let mut state = self.state();
+        if state.is_stopped {
+            return Step::Reject(RequestError::ShuttingDown.into());
+        }
+        let (scope, here) = (opening.scope, self.router.store().node);
+        if self.router.view().is_some_and(|view| History::of(&view) != opening.history) {
+            // The cluster was recovered while the request waited. The client retries.
+            let partition = PartitionId::new(scope.first);
+            return Step::Reject(RequestError::NoLeader { partition }.into());
+        }
+        state.meet(opening.history);
+        for partition in scope.partitions() {
+            let new = || Feed::new(here, opening.since);
+            let feed = state.feeds.entry(partition).or_insert_with(new);
+            feed.unwatched_since = None;
+            feed.renewal.is_urgent |= scope.count == 1;
+        }
+        if !std::mem::replace(&mut state.is_following, true) {
+            tokio::spawn(follow::follow(Arc::clone(self)));
+        }
+        if let Some(step) = state.obstacle(opening) {
+            return step;
+        }
+        let reader = Reader::new(scope, opening.interest.clone(), opening.since, &self.budget);
+        let reader = Arc::new(reader);
+        let mut first_token = None;
+        reader.update(|queue| match opening.from {
+            None => {
+                first_token = Some(Arc::<str>::from(state.position(scope).encode()));
+                (queue.has_begun, queue.needs_token) = (true, false);
+            }
+            Some(from) => {
+                for (partition, after) in from.iter() {
+                    let target = state.feeds[&partition].through;
+                    if after != target {
+                        queue
+                            .cursors
+                            .insert(partition, Cursor { after, target, has_failed: false });
+                    }
+                }
+                queue.unchecked.clone_from(&opening.anchors);
+            }
+        });
+        if self.budget.cursors.is_full() {
+            state.trim_cursors(&self.budget);
+        }
+        state.offer_first_token(&reader, &self.budget);
+        state.last_reader += 1;
+        let id = state.last_reader;
+        state.readers.insert(id, Arc::clone(&reader));
+        hold.reader = Some(id);
+        Step::Registered(reader, first_token)
+    }
+
+    async fn wait(
+        &self,
+        partition: PartitionId,
+        awaited: Awaited,
+        since: Instant,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        self.changed.notify_one();
+        loop {
+            let progressed = self.progressed.notified();
+            let error = {
+                let mut state = self.state();
+                let Some(feed) = state.feeds.get_mut(&partition) else { return Ok(()) };
+                let is_over = match awaited {
+                    Awaited::Start => feed.is_started,
+                    Awaited::Retention => feed.renewal.succeeded_at.is_some(),
+                    Awaited::Anchor(anchor) => {
+                        feed.is_unavailable()
+                            || feed.check_anchor(anchor, since) != Verdict::Unknown
+                    }
+                };
+                if is_over {
+                    return Ok(());
+                }
+                feed.renewal.error.clone()
+            };
+            if timeout_at(deadline.into(), progressed).await.is_err() {
+                return Err(error.unwrap_or(RequestError::NoLeader { partition }));
+            }
+        }
+    }
+}
+
+impl State {
+    /// Why a watch cannot be registered now. All of its feeds must exist.
+    fn obstacle(&mut self, opening: &mut Opening<'_>) -> Option<Step> {
+        let scope = opening.scope;
+        // Feeds start in order, so the last one saves checks.
+        if let Some(partition) = scope.partitions().rfind(|it| !self.feeds[it].is_started) {
+            return Some(Step::Wait(partition, Awaited::Start));
+        }
+        if scope.partitions().all(|it| self.feeds[&it].renewal.succeeded_at.is_none()) {
+            return Some(Step::Wait(PartitionId::new(scope.first), Awaited::Retention));
+        }
+        if opening.from?.history != opening.history {
+            return Some(Step::Reject(self.too_old(scope, false)));
+        }
+        if self.check_anchors(&mut opening.anchors, opening.since) {
+            return Some(Step::Reject(self.too_old(scope, true)));
+        }
+        let mut anchors = opening.anchors.iter();
+        match anchors.find(|(partition, _)| !self.feeds[partition].is_unavailable()) {
+            Some(&(partition, anchor)) => Some(Step::Wait(partition, Awaited::Anchor(anchor))),
+            None => self.expiry_error(opening).map(Step::Reject),
+        }
+    }
+
+    /// The error for a token whose events are known to be gone.
+    fn expiry_error(&self, opening: &Opening<'_>) -> Option<WatchError> {
+        let mut has_expired = false;
+        for (partition, after) in opening.from?.iter() {
+            has_expired |=
+                after < self.feeds.get(&partition).filter(|it| it.is_started)?.kept_after;
+        }
+        has_expired.then(|| match opening.anchors.first() {
+            // A 410 also states whether writes were lost, which only that partition can tell.
+            Some(&(partition, _)) => RequestError::NoLeader { partition }.into(),
+            None => self.too_old(opening.scope, false),
+        })
+    }
+
+    fn too_old(&self, scope: Scope, is_rolled_back: bool) -> WatchError {
+        WatchError::TooOld { now: self.position(scope).encode(), is_rolled_back }
+    }
+}
+
+/// The cursors of the watches that resume at a time: half of what fits in `limit` bytes.
+pub(super) fn resuming_cursors_max(limit: usize) -> u32 {
+    u32::try_from(limit / 2 / CURSOR_BYTES).unwrap_or(u32::MAX).max(1)
+}

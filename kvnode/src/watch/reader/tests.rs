@@ -1,0 +1,130 @@
+use placement::NodeId;
+
+use super::*;
+use crate::http::tests::fake::first_view;
+use crate::runtime::memory::Pool;
+use crate::watch::token::History;
+
+const FIRST: PartitionId = PartitionId::new(0);
+const SECOND: PartitionId = PartitionId::new(1);
+
+/// A watcher of the keys that start with `a`, in two partitions.
+struct Watcher {
+    budget: Budget,
+    reader: Reader,
+}
+
+impl Watcher {
+    /// Each cursor is a partition, the watcher's version and the head.
+    fn new(cursors: &[(PartitionId, u64, u64)]) -> Self {
+        let budget = Budget::new(&Pool::new(1 << 20));
+        let interest = Interest { prefix: "a".into(), all: false };
+        let reader = Reader::new(Scope { first: 0, count: 2 }, interest, Instant::now(), &budget);
+        for &(partition, after, head) in cursors {
+            let cursor = Cursor { after: Version(after), target: Version(head), has_failed: false };
+            reader.queue().cursors.insert(partition, cursor);
+        }
+        Self { budget, reader }
+    }
+
+    /// Advances a feed over events with these versions.
+    fn live(&self, partition: PartitionId, versions: RangeInclusive<u64>) {
+        let advance = Version(versions.start() - 1)..=Version(*versions.end());
+        let items = versions.map(|version| item(partition, version)).collect();
+        let batch = Batch::new(items, &self.budget.queues);
+        self.reader.update(|it| it.push_live(&batch, &Advances::from([(partition, advance)])));
+    }
+
+    /// The versions of the events before the next token.
+    fn events(&self) -> Vec<u64> {
+        let next = || match self.reader.queue().pop() {
+            Next::Send(Notice::Event(item)) => Some(item.event.version.get()),
+            Next::Send(Notice::Progress(_)) | Next::CatchUp | Next::Wait | Next::End => None,
+        };
+        std::iter::from_fn(next).collect()
+    }
+
+    /// The versions in the token that the watcher gets when the feeds are at these heads.
+    fn token(&self, heads: [u64; 2]) -> Vec<u64> {
+        let (history, versions) = (History::of(&first_view()), heads.map(Version).to_vec());
+        let heads = Position { history, first: FIRST, versions, anchors: Vec::new() };
+        let mut queue = self.reader.queue();
+        queue.push_token(&heads, &Token::new(&heads, &self.budget.queues));
+        let Next::Send(Notice::Progress(token)) = queue.pop() else { panic!("no token") };
+        Position::decode(&token).unwrap().versions.iter().map(|it| it.get()).collect()
+    }
+}
+
+fn item(partition: PartitionId, version: u64) -> Item {
+    let event = KeyEvent { version: Version(version), change: Change::Put, key: "a".into() };
+    Item { partition, event, anchor: None, source: NodeId::from_u128(1) }
+}
+
+#[test]
+fn a_dropped_queue_frees_its_memory_and_is_read_again_from_the_first_unsent_event() {
+    let watcher = Watcher::new(&[]);
+    watcher.live(FIRST, 1..=100);
+    assert_eq!(watcher.reader.queue().pop(), Next::Send(Notice::Event(item(FIRST, 1))));
+    watcher.reader.update(Queue::rewind);
+    assert_eq!(watcher.budget.pool.used(), CURSOR_BYTES);
+    assert_eq!(watcher.reader.queue().pop(), Next::CatchUp);
+    assert_eq!(watcher.token([100, 0]), [1, 0]);
+}
+
+#[test]
+fn a_watcher_that_is_behind_in_one_partition_gets_live_events_only_of_the_other() {
+    let watcher = Watcher::new(&[(FIRST, 2, 5)]);
+    watcher.live(FIRST, 6..=7);
+    watcher.live(SECOND, 11..=12);
+    assert_eq!(watcher.events(), [11, 12]);
+}
+
+#[test]
+fn events_that_another_node_has_sent_are_not_sent_again() {
+    let watcher = Watcher::new(&[(FIRST, 5, 3)]);
+    watcher.live(FIRST, 4..=7);
+    assert_eq!(watcher.events(), [6, 7]);
+    assert!(watcher.reader.queue().cursors.is_empty());
+}
+
+#[test]
+fn a_token_does_not_go_back_while_this_node_is_behind_the_watcher() {
+    let watcher = Watcher::new(&[(FIRST, 5, 3)]);
+    assert!(watcher.reader.queue().is_token_due(|_| false));
+    assert_eq!(watcher.token([3, 9]), [5, 9]);
+}
+
+#[test]
+fn catching_up_leaves_no_gap_and_stops_at_the_head() {
+    let watcher = Watcher::new(&[(FIRST, 2, 9)]);
+    let advance = |after, through| {
+        let read = Version(after)..=Version(through);
+        let queued = watcher.reader.queue().advance(FIRST, read, Version(9));
+        queued.map(|(after, through)| (after.get(), through.get()))
+    };
+    assert_eq!(advance(3, 6), None);
+    assert_eq!(advance(2, 6), Some((2, 6)));
+    assert_eq!(advance(2, 12), Some((6, 9)));
+    watcher.live(FIRST, 10..=12);
+    assert_eq!(watcher.events(), [10, 11, 12]);
+}
+
+#[test]
+fn the_first_token_waits_for_missed_events_unless_they_cannot_be_read() {
+    let watcher = Watcher::new(&[(FIRST, 2, 9)]);
+    let mut queue = watcher.reader.queue();
+    assert!(!queue.is_token_due(|_| true), "a surviving replica may have the events");
+    queue.postpone(&item(FIRST, 3));
+    assert!(!queue.is_token_due(|_| false));
+    assert!(queue.is_token_due(|_| true));
+}
+
+#[test]
+fn a_watcher_whose_cursors_do_not_fit_is_ended() {
+    let watcher = Watcher::new(&[]);
+    let _others = watcher.budget.cursors.charge(watcher.budget.cursors.limit());
+    watcher.live(FIRST, 1..=3);
+    watcher.reader.update(Queue::rewind);
+    watcher.live(FIRST, 4..=5);
+    assert_eq!(watcher.reader.queue().pop(), Next::End);
+}

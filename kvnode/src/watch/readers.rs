@@ -1,0 +1,101 @@
+//! The periodic work for all watchers: tokens, anchors that are still unchecked, and eviction.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use placement::PartitionId;
+
+use super::batch::Token;
+use super::budget::Budget;
+use super::feed::Feed;
+use super::reader::{Queue, Reader};
+use super::token::Position;
+use super::{Scope, State};
+
+/// A watcher that has asked for nothing for this long gives way to others.
+const STALLED_AFTER: Duration = Duration::from_secs(1);
+
+/// The heads of each scope and their token, computed once for all watchers.
+type Heads = HashMap<Scope, (Position, Arc<Token>)>;
+
+impl State {
+    /// Queues a token for each watcher that has received events since its last token, or for all if `is_token_due`.
+    pub(super) fn tend_readers(&mut self, is_token_due: bool, budget: &Budget) {
+        self.trim_queues(budget);
+        self.trim_cursors(budget);
+        let mut heads = Heads::new();
+        let readers: Vec<_> = self.readers.values().cloned().collect();
+        for reader in readers {
+            reader.update(|queue| {
+                queue.is_over |= self.check_anchors(&mut queue.unchecked, reader.opened_at);
+                queue.needs_token |= is_token_due;
+                // A partition may have become available.
+                queue.needs_catch_up |= !queue.cursors.is_empty();
+                self.offer_token(queue, reader.scope, &mut heads, budget);
+            });
+        }
+    }
+
+    /// Queues the first token of a resumed watch as soon as it is due.
+    pub(super) fn offer_first_token(&self, reader: &Reader, budget: &Budget) {
+        reader.update(|queue| {
+            if !queue.has_begun {
+                self.offer_token(queue, reader.scope, &mut Heads::new(), budget);
+            }
+        });
+    }
+
+    fn offer_token(&self, queue: &mut Queue, scope: Scope, heads: &mut Heads, budget: &Budget) {
+        let is_unavailable =
+            |partition: PartitionId| self.feeds.get(&partition).is_some_and(Feed::is_unavailable);
+        if queue.is_token_due(is_unavailable) {
+            let (position, token) = heads.entry(scope).or_insert_with(|| {
+                let position = self.position(scope);
+                let token = Token::new(&position, &budget.queues);
+                (position, token)
+            });
+            queue.push_token(position, token);
+        }
+    }
+
+    /// Makes room in the queues, by rewinding the watchers that are furthest behind. Call it before queuing a batch, so
+    /// that a batch of any size is delivered.
+    pub(super) fn trim_queues(&self, budget: &Budget) {
+        if !budget.queues.is_full() {
+            return;
+        }
+        let readers = self.readers.values();
+        let mut waiting: Vec<_> =
+            readers.filter_map(|it| Some((it.queue().oldest()?, it))).collect();
+        waiting.sort_unstable_by_key(|(oldest, _)| *oldest);
+        for (_, reader) in waiting {
+            if !budget.queues.is_half_full() {
+                break;
+            }
+            reader.update(Queue::rewind);
+        }
+    }
+
+    /// Makes room for cursors, by evicting the watchers that have read nothing for longest.
+    pub(super) fn trim_cursors(&self, budget: &Budget) {
+        if !budget.cursors.is_half_full() {
+            return;
+        }
+        let mut holders = Vec::new();
+        for reader in self.readers.values() {
+            let queue = reader.queue();
+            if !queue.cursors.is_empty() {
+                holders.push((queue.polled_at, reader));
+            }
+        }
+        holders.sort_unstable_by_key(|(polled_at, _)| *polled_at);
+        for (polled_at, reader) in holders {
+            let gives_way = budget.cursors.is_half_full() && polled_at.elapsed() >= STALLED_AFTER;
+            if !gives_way && !budget.cursors.is_full() {
+                break;
+            }
+            reader.update(Queue::evict);
+        }
+    }
+}

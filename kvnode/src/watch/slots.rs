@@ -1,0 +1,30 @@
+//! Limits concurrent requests for each node separately, so that a paused node holds only its own slots.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use placement::NodeId;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// The slots of all nodes.
+#[derive(Debug)]
+pub(super) struct Slots {
+    per_node: usize,
+    nodes: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+}
+
+impl Slots {
+    pub fn new(per_node: usize) -> Self {
+        Self { per_node, nodes: Mutex::default() }
+    }
+
+    /// Waits for a slot, in order of arrival.
+    pub async fn acquire(&self, node: NodeId) -> OwnedSemaphorePermit {
+        self.of(node).acquire_owned().await.expect("the semaphore is never closed")
+    }
+
+    fn of(&self, node: NodeId) -> Arc<Semaphore> {
+        let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(nodes.entry(node).or_insert_with(|| Arc::new(Semaphore::new(self.per_node))))
+    }
+}

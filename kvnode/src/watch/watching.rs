@@ -1,0 +1,145 @@
+//! One open watch, as its connection uses it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::task::{JoinError, JoinSet};
+
+use super::Hold;
+use super::batch::Item;
+use super::catch_up::{Source, read_page};
+use super::reader::{Next, Notice, Reader};
+use super::token::History;
+use super::values::{Offset, Unavailable, ValueId};
+use super::window::Window;
+
+/// An open watch.
+#[derive(Debug)]
+pub struct Watching {
+    hold: Hold,
+    reader: Arc<Reader>,
+    history: History,
+    /// The first token of a new watch. It is not in the queue, which can be dropped.
+    first_token: Option<Arc<str>>,
+    /// The pages that are being read, and their sources.
+    reads: JoinSet<Source>,
+    sources: BTreeSet<Source>,
+}
+
+/// The value of a `put` event, encoded as a JSON field with a leading comma. It is empty if the key has changed.
+#[derive(Debug)]
+pub struct ValueField {
+    item: Item,
+    id: ValueId,
+    offset: Offset,
+}
+
+impl ValueField {
+    /// Whether all chunks have been taken.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.offset.is_complete()
+    }
+
+    /// Takes the next chunk, if there is one and it is in memory.
+    pub fn next_cached(&mut self) -> Option<Bytes> {
+        self.offset.next_cached()
+    }
+}
+
+impl Watching {
+    pub(super) fn new(
+        hold: Hold,
+        reader: Arc<Reader>,
+        history: History,
+        first_token: Option<Arc<str>>,
+    ) -> Self {
+        Self { hold, reader, history, first_token, reads: JoinSet::new(), sources: BTreeSet::new() }
+    }
+
+    /// The next notice; none once the watcher has to resume with its last token. Cancel-safe.
+    pub async fn next(&mut self) -> Option<Notice> {
+        if let Some(token) = self.first_token.take() {
+            return Some(Notice::Progress(token));
+        }
+        loop {
+            let next = self.reader.queue().pop();
+            match next {
+                Next::Send(notice) => return Some(notice),
+                Next::End => return None,
+                Next::CatchUp => self.start_reads(),
+                Next::Wait => {
+                    let read = tokio::select! {
+                        () = self.reader.woken() => continue,
+                        Some(read) = self.reads.join_next() => read,
+                    };
+                    self.finish_read(read);
+                }
+            }
+        }
+    }
+
+    /// Whether an unavailable partition may have lost writes from before the watcher's token.
+    #[must_use]
+    pub fn has_unchecked_token(&self) -> bool {
+        !self.reader.queue().unchecked.is_empty()
+    }
+
+    /// The window for this watch's frames.
+    #[must_use]
+    pub fn window(&self) -> Window {
+        Window::new(&self.hold.shared.budget)
+    }
+
+    /// Prepares to send the value of a `put` event.
+    #[must_use]
+    pub fn value(&self, item: &Item) -> ValueField {
+        let (key, version) = (item.event.key.clone(), item.event.version);
+        let id = ValueId { history: self.history, key, version };
+        ValueField { item: item.clone(), id, offset: Offset::default() }
+    }
+
+    /// The next chunk of an incomplete value. Other watchers may wait for this call, so poll it until it returns.
+    ///
+    /// # Errors
+    /// For the first chunk, [`Watching::postpone`] the event. For a later chunk, end the stream.
+    pub async fn next_chunk(&self, value: &mut ValueField) -> Result<Bytes, Unavailable> {
+        let (shared, item) = (&*self.hold.shared, &value.item);
+        let read = move || shared.read_value(item);
+        shared.values.next_chunk(&value.id, &mut value.offset, read).await
+    }
+
+    /// Takes back the last event. It is returned again later, and other partitions continue meanwhile.
+    pub fn postpone(&self, item: &Item) {
+        self.reader.update(|queue| queue.postpone(item));
+    }
+
+    /// Reads one page of missed events from each source. Cancel-safe.
+    pub(super) async fn read_first_pages(&mut self) {
+        self.start_reads();
+        while let Some(read) = self.reads.join_next().await {
+            self.finish_read(read);
+        }
+    }
+
+    fn start_reads(&mut self) {
+        let sources = self.hold.shared.state().sources(&self.reader);
+        for source in sources {
+            if self.sources.insert(source) {
+                let (shared, reader) = (Arc::clone(&self.hold.shared), Arc::clone(&self.reader));
+                self.reads.spawn(read_page(shared, reader, source));
+            }
+        }
+    }
+
+    fn finish_read(&mut self, read: Result<Source, JoinError>) {
+        match read {
+            Ok(source) => {
+                self.sources.remove(&source);
+                self.reader.queue().needs_catch_up = true;
+            }
+            Err(_cancelled) => self.reader.end(),
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! Bindings to `inspect.cc`: all stored versions of the keys in `data`, and the garbage in each blob file.
+
+#![expect(unsafe_code, reason = "the wrapper shows only the newest version of a key")]
+
+use std::collections::HashMap;
+use std::ffi::c_void;
+
+use librocksdb_sys as ffi;
+use rocksdb::{AsColumnFamilyRef, AsRawPtr};
+
+use crate::database::Database;
+use crate::keys::Family;
+
+/// One version of a key, in a memtable or a table file.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct KeyVersion<'a> {
+    pub key: &'a [u8],
+    pub sequence: u64,
+    /// Uncompressed bytes of the key and of the value or its blob reference.
+    pub table_bytes: u64,
+    pub blob_bytes: u64,
+    pub is_tombstone: bool,
+}
+
+#[repr(C)]
+struct RawVersion {
+    key: *const u8,
+    key_bytes: usize,
+    sequence: u64,
+    value_bytes: u64,
+    blob_bytes: u64,
+    is_tombstone: bool,
+}
+
+type Visitor<'a> = &'a mut dyn FnMut(KeyVersion<'_>) -> bool;
+
+unsafe extern "C" {
+    fn ringkv_visit_versions(
+        db: *mut ffi::rocksdb_t,
+        family: *mut ffi::rocksdb_column_family_handle_t,
+        from: *const u8,
+        from_bytes: usize,
+        state: *mut c_void,
+        visit: unsafe extern "C" fn(*mut c_void, *const RawVersion) -> bool,
+    ) -> bool;
+    fn ringkv_visit_blob_files(
+        db: *mut ffi::rocksdb_t,
+        family: *mut ffi::rocksdb_column_family_handle_t,
+        state: *mut c_void,
+        visit: unsafe extern "C" fn(*mut c_void, u64, u64),
+    );
+}
+
+/// Visits the versions from a key on, the newest of each key first, while `visit` returns true. Includes those under a
+/// range deletion, and reads no blob. Returns false if a table file is unreadable.
+pub(super) fn visit_versions(database: &Database, from: &[u8], mut visit: Visitor<'_>) -> bool {
+    unsafe extern "C" fn call(state: *mut c_void, raw: *const RawVersion) -> bool {
+        // SAFETY: `state` is the visitor that is passed below, and the version and its key are valid during this call.
+        let (visit, raw, key) = unsafe {
+            let raw = &*raw;
+            let key = std::slice::from_raw_parts(raw.key, raw.key_bytes);
+            (&mut *state.cast::<Visitor<'_>>(), raw, key)
+        };
+        visit(KeyVersion {
+            key,
+            sequence: raw.sequence,
+            table_bytes: key.len() as u64 + raw.value_bytes,
+            blob_bytes: raw.blob_bytes,
+            is_tombstone: raw.is_tombstone,
+        })
+    }
+    // SAFETY: the store and its column family are open, the key is passed with its length, and the visitor outlives
+    // the call.
+    unsafe {
+        ringkv_visit_versions(
+            database.inner.db.as_raw_ptr(),
+            database.family(Family::Data).inner(),
+            from.as_ptr(),
+            from.len(),
+            (&raw mut visit).cast(),
+            call,
+        )
+    }
+}
+
+/// The known garbage in bytes, by the number of each blob file. RocksDB lists all files under its mutex for this.
+pub(super) fn blob_garbage(database: &Database) -> HashMap<u64, u64> {
+    unsafe extern "C" fn add(state: *mut c_void, number: u64, bytes: u64) {
+        // SAFETY: `state` is the map that is passed below.
+        let garbage = unsafe { &mut *state.cast::<HashMap<u64, u64>>() };
+        garbage.insert(number, bytes);
+    }
+    let mut garbage = HashMap::<u64, u64>::new();
+    // SAFETY: the store and its column family are open, and the map outlives the call.
+    unsafe {
+        ringkv_visit_blob_files(
+            database.inner.db.as_raw_ptr(),
+            database.family(Family::Data).inner(),
+            (&raw mut garbage).cast(),
+            add,
+        );
+    }
+    garbage
+}

@@ -1,0 +1,115 @@
+//! Keeps the files of the Raft logs close to the size of the entries that have not been truncated.
+//!
+//! The truncation points are in the replicas' records, and the indexes of the table files show how many bytes follow
+//! them. The rest is garbage. Nothing is remembered across a restart, and nothing needs to be.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvcore::LogIndex;
+
+use super::conditions::{Load, LoadMeter, Space};
+use crate::database::Database;
+use crate::guard::DiskGuard;
+use crate::keys::{self, Family};
+use crate::options::COMPACTION_BYTES_MAX;
+use crate::read_point::Mark;
+use crate::stats::FLUSH_BYTES_MIN;
+
+/// Garbage that is always tolerated: on an idle node, on a disk that is short of space, and otherwise. Each compaction
+/// flushes entries that would soon have died in the memtable, so a busy node tolerates more.
+const IDLE_GARBAGE_BYTES: u64 = 4 << 20;
+const SHORT_GARBAGE_BYTES: u64 = 16 << 20;
+const BUSY_GARBAGE_BYTES: u64 = 64 << 20;
+/// The pause after a measurement is at least this, and a multiple of the time that it took.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+const PAUSE_FACTOR: u32 = 400;
+const SHORT_PAUSE_FACTOR: u32 = 20;
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+/// Compacts the Raft logs after truncations, and watches the free space. It needs a thread of its own, because a step
+/// of the [`Compactor`](super::Compactor) can take minutes.
+#[derive(Debug)]
+pub struct LogCompactor {
+    database: Database,
+    disk: Arc<DiskGuard>,
+    meter: LoadMeter,
+    not_before: Instant,
+    /// The store's sequence number when nothing was left to do.
+    settled_at: Option<u64>,
+    /// Garbage that the last compaction left, because read points from before the mark still see it.
+    pinned: Option<(Mark, u64)>,
+}
+
+/// Bytes in the table files of the logs.
+#[derive(Clone, Copy, Debug)]
+struct Usage {
+    live: u64,
+    garbage: u64,
+}
+
+impl LogCompactor {
+    /// A compactor for a store on this disk.
+    #[must_use]
+    pub fn new(database: Database, disk: Arc<DiskGuard>) -> Self {
+        let now = Instant::now();
+        let meter = LoadMeter::new(now);
+        Self { database, disk, meter, not_before: now, settled_at: None, pinned: None }
+    }
+
+    /// Does what is due at `now`; to be called a few times a second.
+    pub fn step(&mut self, now: Instant) {
+        let database = &self.database;
+        self.meter.update(database, now);
+        // The disk guard reports errors.
+        let Ok(space) = database.check_space(&self.disk) else { return };
+        if self.pinned.take_if(|(mark, _)| !database.inner.readers.any_before(*mark)).is_some() {
+            self.settled_at = None;
+        }
+        let sequence = database.inner.db.latest_sequence_number();
+        if now < self.not_before
+            || self.settled_at == Some(sequence)
+            || database.all_table_bytes(Family::Log) < IDLE_GARBAGE_BYTES
+            || database.has_damage()
+            || database.is_stopping()
+        {
+            return;
+        }
+        let began = Instant::now();
+        let mut usage = measure(database);
+        let factor = if space.is_short { SHORT_PAUSE_FACTOR } else { PAUSE_FACTOR };
+        self.not_before = now + (began.elapsed() * factor).clamp(PAUSE_MIN, PAUSE_MAX);
+        usage.garbage = usage.garbage.saturating_sub(self.pinned.map_or(0, |(_, bytes)| bytes));
+        if usage.garbage < tolerated(usage.live, Load::Idle, space) {
+            self.settled_at = Some(sequence);
+        } else if usage.garbage >= tolerated(usage.live, self.meter.load(), space)
+            && space.available >= usage.live.min(COMPACTION_BYTES_MAX) + FLUSH_BYTES_MIN
+        {
+            let (readers, mark) = (&database.inner.readers, database.inner.readers.mark());
+            let is_read = readers.any_before(mark);
+            database.compact(Family::Log, &keys::everything(), None);
+            self.pinned = is_read.then(|| (mark, measure(database).garbage));
+            self.settled_at = Some(sequence);
+        }
+    }
+}
+
+/// The garbage at which the logs are compacted. A compaction rewrites only the `live` bytes.
+fn tolerated(live: u64, load: Load, space: Space) -> u64 {
+    match (load, space.is_short) {
+        (Load::Idle, _) => (live / 4).max(IDLE_GARBAGE_BYTES),
+        (Load::Quiet | Load::Busy, true) => (live / 4).max(SHORT_GARBAGE_BYTES),
+        (Load::Quiet | Load::Busy, false) => live.max(BUSY_GARBAGE_BYTES),
+    }
+}
+
+fn measure(database: &Database) -> Usage {
+    let total = database.all_table_bytes(Family::Log);
+    let mut live = 0;
+    let records = database.read_point().replica_records();
+    for (group, record) in records {
+        let range = keys::log_range(group, record.truncated.index.next(), LogIndex(u64::MAX));
+        live += database.table_bytes(Family::Log, &range);
+    }
+    Usage { live, garbage: total.saturating_sub(live) }
+}

@@ -1,0 +1,314 @@
+//! Compares the data on disk with the data that is live, and finds the ranges that are worth a compaction.
+//!
+//! RocksDB learns that a value is garbage only when a compaction meets a newer version or a deletion. Until then a small
+//! row can hide any amount of garbage. A survey walks over all versions of all keys, without reading blobs, and adds up
+//! both kinds. It runs after a start and after writes, for a bounded share of the time. It skips a store that has a
+//! single sorted run, and it writes nothing.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use kvcore::Generation;
+use placement::PartitionId;
+
+use super::conditions::{Load, Space};
+use super::inspect::{self, KeyVersion};
+use super::slice_bytes;
+use crate::database::Database;
+use crate::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
+
+/// Less garbage in a slice is left alone, and the same while clients write to a disk with enough space.
+const GARBAGE_BYTES_MIN: u64 = 8 << 20;
+const BUSY_GARBAGE_BYTES_MIN: u64 = 64 << 20;
+/// Bytes that one iterator walks over. It keeps the files and memtables that it reads.
+const BATCH_BYTES: u64 = 4 << 20;
+/// A call returns after this time, so that other compactions get their turn.
+const CALL_MAX: Duration = Duration::from_secs(1);
+/// Surveys take one part in so many of the time while clients write, and on an idle node.
+const BUSY_TIME_SHARE: u32 = 400;
+const IDLE_TIME_SHARE: u32 = 100;
+/// Time that an idle node can save up.
+const SAVED_MAX: Duration = Duration::from_secs(30);
+/// The least time from the start of a pass to the next, unless that one is urgent.
+const PASS_INTERVAL: Duration = Duration::from_secs(5);
+/// A pass is urgent once large values have taken a quarter of the headroom, and at least this much.
+const URGENT_BYTES_MIN: u64 = 16 << 20;
+/// RocksDB's default.
+const LEVELS: usize = 7;
+
+/// Schedules and runs the passes over the data.
+#[derive(Debug)]
+pub(super) struct Survey {
+    pass: Option<Pass>,
+    last: Option<Coverage>,
+    next_pass: Instant,
+    /// Bytes of large values that had been written when the last pass began.
+    large_bytes: u64,
+    /// When the time that was used is paid off, while clients write and on an idle node.
+    busy_paid_at: Instant,
+    idle_paid_at: Instant,
+    /// The least free space that a postponed finding needs.
+    space_wanted: Option<u64>,
+}
+
+/// What a pass has taken into account.
+#[derive(Clone, Copy, Debug)]
+struct Coverage {
+    /// Rows that had been written when it began.
+    rows: u64,
+    /// Whether all slices were judged by the lower thresholds.
+    is_strict: bool,
+    /// What kept garbage from being reclaimed, if anything did.
+    pinned_by: Option<Pins>,
+}
+
+/// What keeps garbage on disk whatever is compacted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Pins {
+    /// The sequence number of the oldest read point.
+    oldest_reader: Option<u64>,
+    has_pending_sweeps: bool,
+}
+
+#[derive(Debug)]
+struct Pass {
+    coverage: Coverage,
+    is_urgent: bool,
+    current: BTreeMap<PartitionId, Generation>,
+    /// Where the slice in progress begins, and the next key to visit.
+    from: Vec<u8>,
+    next: Vec<u8>,
+    tally: Tally,
+}
+
+/// Bytes of one slice.
+#[derive(Clone, Copy, Debug, Default)]
+struct Tally {
+    walked: u64,
+    live_tables: u64,
+    live_blobs: u64,
+    garbage: u64,
+    /// What kept garbage on disk. Such garbage counts as live.
+    pinned_by: Option<Pins>,
+}
+
+/// A range that is worth a compaction.
+#[derive(Debug)]
+pub(super) struct Finding {
+    pub range: KeyRange,
+    /// Bytes that the compaction writes, at most.
+    pub live_table_bytes: u64,
+}
+
+impl Survey {
+    pub fn new(now: Instant) -> Self {
+        Self {
+            pass: None,
+            last: None,
+            next_pass: now,
+            large_bytes: 0,
+            busy_paid_at: now,
+            idle_paid_at: now,
+            space_wanted: None,
+        }
+    }
+
+    /// Continues for as long as its share of the time allows, or until it finds a range.
+    pub fn step(
+        &mut self,
+        database: &Database,
+        load: Load,
+        space: Space,
+        now: Instant,
+    ) -> Option<Finding> {
+        let grown = database.written().large_bytes - self.large_bytes;
+        let has_grown = grown >= (space.headroom / 4).max(URGENT_BYTES_MIN);
+        let is_urgent = has_grown || space.headroom == 0;
+        let is_strict = is_urgent || space.is_short || load != Load::Busy;
+        if self.pass.is_none() && self.space_wanted.take_if(|it| space.available >= *it).is_some() {
+            self.last = None;
+        }
+        if self.pass.is_none() && (has_grown || now >= self.next_pass) {
+            self.begin(database, is_strict, now);
+        }
+        let began = Instant::now();
+        while began.elapsed() < CALL_MAX && !database.is_stopping() {
+            let pass = self.pass.as_mut()?;
+            pass.is_urgent |= is_urgent;
+            let batch_began = Instant::now();
+            let (paid_at, share, saved) = match load {
+                Load::Idle => (&mut self.idle_paid_at, IDLE_TIME_SHARE, SAVED_MAX),
+                Load::Quiet | Load::Busy => {
+                    (&mut self.busy_paid_at, BUSY_TIME_SHARE, Duration::ZERO)
+                }
+            };
+            if !pass.is_urgent && *paid_at > now + saved * share {
+                return None;
+            }
+            let is_strict = is_strict || pass.is_urgent;
+            let (finding, has_ended) = pass.advance(database, is_strict);
+            if finding.is_some() {
+                // A survey that finds garbage is worth its time.
+                *paid_at = now;
+            } else if !pass.is_urgent {
+                *paid_at = now.max(*paid_at) + batch_began.elapsed() * share;
+            }
+            if has_ended {
+                self.last = self.pass.take().map(|pass| pass.coverage);
+            }
+            if finding.is_some() {
+                return finding;
+            }
+        }
+        None
+    }
+
+    /// Repeats the pass once there is enough free space for a finding. The current pass continues, because a later
+    /// range may need less.
+    pub fn postpone(&mut self, needed: u64) {
+        self.space_wanted = Some(self.space_wanted.map_or(needed, |it| it.min(needed)));
+    }
+
+    /// All data has just been compacted, so what was counted before is outdated.
+    pub fn note_compacted(&mut self, database: &Database) {
+        self.large_bytes = database.written().large_bytes;
+        if self.pass.is_some() {
+            (self.pass, self.last) = (None, None);
+        }
+    }
+
+    /// Begins a pass if it could find something that the last one did not.
+    fn begin(&mut self, database: &Database, is_strict: bool, now: Instant) {
+        let written = database.written();
+        let is_covered = |last: Coverage| {
+            last.rows == written.rows
+                && (last.is_strict || !is_strict)
+                && last.pinned_by.is_none_or(|pins| pins == Pins::of(database))
+        };
+        self.large_bytes = written.large_bytes;
+        if self.last.is_some_and(is_covered) {
+            return;
+        }
+        self.next_pass = now + PASS_INTERVAL;
+        let coverage = Coverage { rows: written.rows, is_strict: true, pinned_by: None };
+        if sorted_runs(database) <= 1 {
+            self.last = Some(coverage);
+            return;
+        }
+        let from = keys::everything().from;
+        self.pass = Some(Pass {
+            coverage,
+            is_urgent: false,
+            current: database.read_point().generations().into_iter().collect(),
+            next: from.clone(),
+            from,
+            tally: Tally::default(),
+        });
+    }
+}
+
+impl Pass {
+    /// Walks over one batch. Returns the slice that it completes if that is worth a compaction, and whether the pass
+    /// has ended.
+    fn advance(&mut self, database: &Database, is_strict: bool) -> (Option<Finding>, bool) {
+        let pins = Pins::of(database);
+        let (tally, current) = (&mut self.tally, &self.current);
+        let stop_at = tally.walked + BATCH_BYTES;
+        let (mut key, mut newer, mut is_swept, mut next) = (Vec::<u8>::new(), None, false, None);
+        let is_readable = inspect::visit_versions(database, &self.next, &mut |version| {
+            if version.key != key.as_slice() {
+                if tally.walked >= stop_at {
+                    next = Some(version.key.to_vec());
+                    return false;
+                }
+                if version.key.get(..DATA_PREFIX_BYTES) != key.get(..DATA_PREFIX_BYTES) {
+                    is_swept = has_been_swept(database, current, version.key);
+                }
+                key.clear();
+                key.extend_from_slice(version.key);
+                newer = None;
+            }
+            tally.add(version, newer.replace(version.sequence), is_swept, pins);
+            true
+        });
+        if !is_readable {
+            // A compaction must not meet the damage. Reads and scrubs report it.
+            return (None, true);
+        }
+        let has_ended = next.is_none();
+        self.next = next.unwrap_or_else(|| keys::everything().to);
+        if !has_ended && self.tally.walked < slice_bytes(database) {
+            return (None, false);
+        }
+        let tally = std::mem::take(&mut self.tally);
+        let from = std::mem::replace(&mut self.from, self.next.clone());
+        self.coverage.is_strict &= is_strict;
+        self.coverage.pinned_by = self.coverage.pinned_by.or(tally.pinned_by);
+        let range = KeyRange { from, to: self.next.clone() };
+        let finding = Finding { range, live_table_bytes: tally.live_tables };
+        (tally.is_worth_compacting(is_strict).then_some(finding), has_ended)
+    }
+}
+
+impl Tally {
+    /// Counts a version. `newer` is the sequence number of the version that replaced it.
+    fn add(&mut self, version: KeyVersion<'_>, newer: Option<u64>, is_swept: bool, pins: Pins) {
+        self.walked += version.table_bytes;
+        let died = newer.or(version.is_tombstone.then_some(version.sequence));
+        let is_pinned = match is_swept {
+            true => pins.has_pending_sweeps || pins.oldest_reader.is_some(),
+            false => died.zip(pins.oldest_reader).is_some_and(|(died, reader)| reader < died),
+        };
+        if !is_pinned && (is_swept || died.is_some()) {
+            self.garbage += version.table_bytes + version.blob_bytes;
+            return;
+        }
+        self.live_tables += version.table_bytes;
+        self.live_blobs += version.blob_bytes;
+        if is_pinned {
+            self.pinned_by.get_or_insert(pins);
+        }
+    }
+
+    /// A compaction rewrites the live rows of the table files, but no blobs. RocksDB's own compactions leave about a
+    /// tenth of garbage in table files, which must stay below these thresholds.
+    fn is_worth_compacting(self, is_strict: bool) -> bool {
+        let live = self.live_tables + self.live_blobs;
+        let tolerated = match is_strict {
+            true => GARBAGE_BYTES_MIN.max(self.live_tables / 5).max(live / 20),
+            false => BUSY_GARBAGE_BYTES_MIN.max(live / 2),
+        };
+        self.garbage >= tolerated
+    }
+}
+
+impl Pins {
+    fn of(database: &Database) -> Self {
+        let oldest = database.property(Family::Data, "rocksdb.oldest-snapshot-sequence");
+        Self {
+            oldest_reader: (oldest > 0).then_some(oldest),
+            has_pending_sweeps: database.has_deleted(),
+        }
+    }
+}
+
+/// Whether a key belongs to a generation that has been deleted. One that is being installed has visible rows.
+fn has_been_swept(
+    database: &Database,
+    current: &BTreeMap<PartitionId, Generation>,
+    key: &[u8],
+) -> bool {
+    keys::parse_data(key).is_some_and(|(partition, generation, _)| {
+        current.get(&partition) != Some(&generation.installation())
+            && !database.has_records(&keys::data_range(partition, generation))
+    })
+}
+
+/// Rows can hide each other only across sorted runs. The memtables count as one.
+fn sorted_runs(database: &Database) -> u64 {
+    let property = |name: &str| database.property(Family::Data, name);
+    let files = |level: usize| property(&format!("rocksdb.num-files-at-level{level}"));
+    let in_memory = property("rocksdb.num-entries-active-mem-table")
+        + property("rocksdb.num-entries-imm-mem-tables");
+    in_memory.min(1) + files(0) + (1..LEVELS).map(|level| files(level).min(1)).sum::<u64>()
+}

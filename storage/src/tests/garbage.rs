@@ -1,0 +1,148 @@
+//! Garbage that no deletion announces: overwritten values, truncated logs, and what a restart leaves behind.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvcore::storage::{ReplicaRecord, WriteOp};
+use kvcore::{Generation, LogIndex, LogPosition, Term};
+use rocksdb::perf::PerfMetric;
+
+use super::space::wait_until_small;
+use super::support::*;
+use crate::keys::{self, Family};
+use crate::{Compactor, DiskGuard, LogCompactor};
+
+const MIB: u64 = 1 << 20;
+/// Large values or entries in a store, each of 64 KiB: 24 MiB.
+const LARGE: u32 = 384;
+
+/// Both compactors of a store, on a clock of their own.
+struct Compactors {
+    data: Compactor,
+    logs: LogCompactor,
+    ahead: Duration,
+}
+
+impl Compactors {
+    fn of(fixture: &Fixture) -> Self {
+        let disk = Arc::new(DiskGuard::new(fixture.directory.path(), 0));
+        let data = Compactor::new(fixture.database.clone(), Arc::clone(&disk));
+        let logs = LogCompactor::new(fixture.database.clone(), disk);
+        Self { data, logs, ahead: Duration::ZERO }
+    }
+
+    /// Lets a minute pass without writes.
+    fn idle(&mut self) {
+        for _ in 0..10 {
+            self.ahead += Duration::from_secs(6);
+            let now = Instant::now() + self.ahead;
+            assert_eq!(self.data.step(now), []);
+            self.logs.step(now);
+        }
+    }
+}
+
+/// A store with blob files, in which generation 1 is current.
+fn store() -> Fixture {
+    let mut fixture = Fixture::with_replica(1);
+    fixture.write(vec![WriteOp::View { state: view(1) }]);
+    fixture.database.follow_level();
+    fixture
+}
+
+fn fill(fixture: &mut Fixture, generation: u64, count: u32, bytes: usize) {
+    for number in 0..count {
+        let value = varied_bytes(2 * u64::from(number), bytes);
+        fixture.put(generation, &number.to_be_bytes(), record(1, &value));
+    }
+}
+
+fn table_files(fixture: &Fixture) -> Vec<String> {
+    let files = fixture.database.inner.db.live_files().unwrap();
+    files.into_iter().map(|file| file.name).collect()
+}
+
+#[test]
+fn values_that_smaller_ones_replace_are_reclaimed_also_after_a_restart() {
+    // In blob files, and in table files.
+    for (count, bytes, restarts) in [(LARGE, 64 << 10, false), (8000, 3 << 10, true)] {
+        let mut fixture = store();
+        fill(&mut fixture, 1, count, bytes);
+        fixture.database.compact(Family::Data, &keys::everything(), None);
+        fill(&mut fixture, 1, count, 10);
+        if restarts {
+            fixture = fixture.reopen().0;
+        }
+        assert!(disk_bytes(fixture.directory.path()) > 20 * MIB);
+        Compactors::of(&fixture).idle();
+        wait_until_small(fixture.directory.path(), 3 * MIB);
+        let read = fixture.database.get(PARTITION, Generation(1), &0_u32.to_be_bytes());
+        assert_eq!(read.unwrap(), Some(record(1, &varied_bytes(0, 10))));
+    }
+}
+
+#[test]
+fn garbage_that_a_reader_sees_is_reclaimed_when_the_reader_ends() {
+    let mut fixture = store();
+    fill(&mut fixture, 1, LARGE, 64 << 10);
+    fixture.flush();
+    let reader = fixture.database.read_point();
+    fill(&mut fixture, 1, LARGE, 10);
+    let (mut compactors, before) = (Compactors::of(&fixture), table_files(&fixture));
+    compactors.idle();
+    assert_eq!(table_files(&fixture), before, "a compaction would free nothing");
+    drop(reader);
+    compactors.idle();
+    wait_until_small(fixture.directory.path(), 3 * MIB);
+}
+
+#[test]
+fn a_generation_that_was_deleted_just_before_a_restart_is_reclaimed() {
+    let mut fixture = store();
+    fill(&mut fixture, 2, LARGE, 64 << 10);
+    fixture.put(1, b"stays", record(1, b"v"));
+    fixture.flush();
+    fixture.database.delete_generation(PARTITION, Generation(2)).unwrap();
+    let (fixture, _) = fixture.reopen();
+    Compactors::of(&fixture).idle();
+    wait_until_small(fixture.directory.path(), 3 * MIB);
+    assert!(fixture.database.get(PARTITION, Generation(1), b"stays").unwrap().is_some());
+}
+
+#[test]
+fn a_store_without_garbage_is_not_rewritten_and_is_read_only_once() {
+    let mut fixture = store();
+    fill(&mut fixture, 1, LARGE, 64 << 10);
+    fixture.flush();
+    fixture.put(1, b"another", record(1, b"v"));
+    let (mut compactors, before) = (Compactors::of(&fixture), table_files(&fixture));
+    compactors.idle();
+    let blocks_read = counted(PerfMetric::BlockReadCount, || compactors.idle());
+    assert_eq!((blocks_read, table_files(&fixture)), (0, before));
+}
+
+#[test]
+fn the_files_of_a_log_shrink_with_its_truncations() {
+    const FIRST: u64 = 11;
+    let end = FIRST + u64::from(LARGE);
+    let mut fixture = store();
+    for index in FIRST..end {
+        fixture.write(vec![append(vec![entry(index, 1, &varied_bytes(index, 64 << 10))])]);
+    }
+    fixture.flush();
+    let (mut compactors, before) = (Compactors::of(&fixture), table_files(&fixture));
+    compactors.idle();
+    assert_eq!(table_files(&fixture), before, "all entries are live");
+
+    let (from, to) = (LogIndex(FIRST), LogIndex(end - 16));
+    let truncated = LogPosition { index: LogIndex(to.get() - 1), term: Term(1) };
+    let record = ReplicaRecord { truncated, ..replica_record(1) };
+    fixture.write(vec![
+        WriteOp::DropEntries { group: group(), from, to },
+        WriteOp::Replica { group: group(), record },
+    ]);
+    compactors.idle();
+    wait_until_small(fixture.directory.path(), 3 * MIB);
+    let kept = fixture.database.fetch_entries(group(), to, LogIndex(end), u64::MAX).unwrap();
+    assert_eq!(kept.len(), 16);
+}
