@@ -1,5 +1,7 @@
 //! Garbage collection of blob files: the live values of the oldest files move to new ones, a bounded amount at a time.
 
+use rocksdb::BottommostLevelCompaction;
+
 use super::conditions::Space;
 use super::{Obstacle, inspect};
 use crate::blobs::{self, BlobBytes, BlobFile};
@@ -55,6 +57,7 @@ pub(super) fn round(
     through: u64,
     bytes_max: u64,
     space: Space,
+    is_retry: bool,
 ) -> Result<u64, Obstacle> {
     let all = database.blob_files()?;
     // The newest may be one that a flush is still writing.
@@ -86,7 +89,13 @@ pub(super) fn round(
         }
     }
     let share = ((files.len() as f64 + 0.5) / all.len() as f64).min(1.0);
-    database.compact(Family::Data, &keys::everything(), Some(share));
+    // The optimized mode skips the files that level 0 was just merged into, and can miss old files beyond them. Under
+    // steady writes it misses the same files every time.
+    let lowest = match is_retry {
+        true => BottommostLevelCompaction::Force,
+        false => BottommostLevelCompaction::ForceOptimized,
+    };
+    database.compact_with(Family::Data, &keys::everything(), Some(share), lowest);
     database.measure_blobs();
     Ok(files.iter().map(|file| file.bytes).sum())
 }

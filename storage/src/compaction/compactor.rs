@@ -287,12 +287,12 @@ impl Compactor {
     fn blob_round(&self, through: u64, bytes_max: u64) -> Result<u64, Obstacle> {
         /// A round skips the table files that another compaction writes meanwhile, so they keep their blobs.
         const ATTEMPTS: usize = 3;
-        for _ in 0..ATTEMPTS {
+        for attempt in 0..ATTEMPTS {
             self.check_obstacles()?;
             self.database.discard_incomplete_blob_files()?;
             let Some(oldest) = self.database.blob_files()?.into_iter().next() else { return Ok(0) };
             let space = self.database.check_space(&self.disk)?;
-            let bytes = blob_gc::round(&self.database, through, bytes_max, space)?;
+            let bytes = blob_gc::round(&self.database, through, bytes_max, space, attempt > 0)?;
             // If table files still refer to it, waiting for readers would not help.
             let is_obsolete = !inspect::blob_garbage(&self.database).contains_key(&oldest.number);
             if bytes == 0 || (is_obsolete && self.wait_until_gone(&oldest.path)?) {

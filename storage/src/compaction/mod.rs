@@ -171,8 +171,19 @@ impl Database {
 
     /// Compacts a range down to the lowest level, and waits for that. `blob_share` is the share of the blob files, the
     /// oldest first, whose live values move to new files.
-    #[expect(unsafe_code, reason = "the wrapper has no setter for blob garbage collection")]
     pub(super) fn compact(&self, family: Family, range: &KeyRange, blob_share: Option<f64>) {
+        self.compact_with(family, range, blob_share, BottommostLevelCompaction::ForceOptimized);
+    }
+
+    /// As [`Database::compact`], with a choice of the files of the lowest level that are rewritten.
+    #[expect(unsafe_code, reason = "the wrapper has no setter for blob garbage collection")]
+    fn compact_with(
+        &self,
+        family: Family,
+        range: &KeyRange,
+        blob_share: Option<f64>,
+        lowest: BottommostLevelCompaction,
+    ) {
         /// `BlobGarbageCollectionPolicy::kForce`.
         const FORCE: i32 = 0;
         let KeyRange { from, to } = range;
@@ -184,8 +195,7 @@ impl Database {
             // Automatic compactions are not held up by this one.
             ffi::rocksdb_compactoptions_set_exclusive_manual_compaction(options, 0);
             // Deleted records are in the lowest level too; without this they would stay there.
-            let lowest = BottommostLevelCompaction::ForceOptimized as u8;
-            ffi::rocksdb_compactoptions_set_bottommost_level_compaction(options, lowest);
+            ffi::rocksdb_compactoptions_set_bottommost_level_compaction(options, lowest as u8);
             if let Some(share) = blob_share {
                 ffi::rocksdb_compactoptions_set_blob_garbage_collection_policy(options, FORCE);
                 ffi::rocksdb_compactoptions_set_blob_garbage_collection_age_cutoff(options, share);
