@@ -62,7 +62,7 @@ pub struct Decisions {
     chosen_ms: BTreeMap<RecoveryId, u64>,
     /// Recoveries that may destroy this node's replicas.
     accepted: BTreeSet<RecoveryId>,
-    /// The replicas that were given up for each of those. A recovery accepted below feature level 14 has no entry.
+    /// The replicas that each of those discards. A recovery accepted below feature level 14 has no entry.
     #[serde(with = "Since::<14>")]
     given_up: BTreeMap<RecoveryId, BTreeSet<(PartitionId, ReplicaId)>>,
 }

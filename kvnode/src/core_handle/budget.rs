@@ -110,7 +110,7 @@ impl Budget {
         &self,
         partition: PartitionId,
         bytes: usize,
-        patience: Duration,
+        timeout: Duration,
     ) -> Option<Reservation> {
         let shared = &self.shared;
         let since = clock::now();
@@ -125,7 +125,7 @@ impl Budget {
             return None;
         }
         let used = shared.used.fetch_add(counted, Ordering::Relaxed);
-        let fits = used.saturating_add(counted) <= room(allowed, bytes, patience);
+        let fits = used.saturating_add(counted) <= room(allowed, bytes, timeout);
         if fits || used == 0 || (held == 0 && bytes <= TINY_BYTES_MAX) {
             own.used.fetch_add(counted, Ordering::Relaxed);
             let memory = shared.pool.charge(bytes);
@@ -143,12 +143,12 @@ fn partition_limit(allowed: usize, bytes: usize) -> usize {
 }
 
 /// How much of what is allowed a command may fill.
-fn room(allowed: usize, bytes: usize, patience: Duration) -> usize {
+fn room(allowed: usize, bytes: usize, timeout: Duration) -> usize {
     let room = if bytes > SMALL_BYTES_MAX { allowed / 4 * 3 } else { allowed };
-    if patience >= WAIT_MAX {
+    if timeout >= WAIT_MAX {
         return room;
     }
-    let part = patience.as_millis() as usize;
+    let part = timeout.as_millis() as usize;
     (room / WAIT_MAX.as_millis() as usize).saturating_mul(part)
 }
 

@@ -1,7 +1,7 @@
 //! Threads for the work of the core that may wait for the disk: short reads on one, measuring snapshots and
 //! sweeps on another, digests on a third and those that nothing waits for on a fourth, so that a follower that
 //! lags does not wait behind a copy, nor a move behind a scrub. Two more start the compactions that RocksDB does
-//! not start by itself, of the data and of the Raft logs. The pacer limits the long work.
+//! not start automatically, of the data and of the Raft logs. The pacer limits the long work.
 //!
 //! The queues need no bound of their own: the core has at most one fetch and one build under way for
 //! each group, one sweep for each generation that ends, and of digests only each group's newest counts.

@@ -104,8 +104,8 @@ impl LocalStore {
         {
             return Err(PeerRefusal::NotLeader { leader: group.leader, epoch: self.view.epoch() });
         }
-        let patience = deadline.saturating_duration_since(Instant::now());
-        let reserved = self.core.budget().reserve(partition, bytes, patience);
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let reserved = self.core.budget().reserve(partition, bytes, timeout);
         let reserved = reserved.ok_or(PeerRefusal::Overloaded)?;
         if let Some(group) = group.filter(|group| group.leads_here)
             && let Some(replica) = &group.replica

@@ -1,4 +1,4 @@
-//! Compactions that RocksDB does not start by itself: for garbage in the data, the blob files and the Raft logs, and on
+//! Compactions that RocksDB never starts on its own: for garbage in the data, the blob files and the Raft logs, and on
 //! request.
 //!
 //! RocksDB compacts when levels grow. A tombstone or a new value can be small whatever it hides, and a node that is idle
