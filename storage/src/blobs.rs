@@ -155,7 +155,7 @@ impl Database {
             let error = read(generation).and_then(|()| read(generation.system())).err()?;
             Some((partition, chain(&error)))
         };
-        Some(point.generations().into_iter().filter_map(check).collect())
+        Some(self.generations().into_iter().filter_map(check).collect())
     }
 }
 

@@ -109,27 +109,6 @@ impl ReadPoint {
         }
     }
 
-    /// The partitions that have a replica here, each with its current generation, as far as they can be read.
-    pub(super) fn generations(&self) -> Vec<(PartitionId, Generation)> {
-        let records = self.replica_records().into_iter();
-        records.filter_map(|(group, it)| Some((group.partition()?, it.generation))).collect()
-    }
-
-    /// The records of all replicas, as far as they can be read.
-    pub(super) fn replica_records(&self) -> Vec<(GroupId, ReplicaRecord)> {
-        let mut found = Vec::new();
-        let mut replicas = self.scan(Family::Meta, keys::replicas());
-        while let Some((key, value)) = replicas.item() {
-            if let Some(MetaKey::Replica(group)) = keys::parse_meta(key)
-                && let Ok(record) = codec::decode::<ReplicaRecord>(key, value)
-            {
-                found.push((group, record));
-            }
-            replicas.next();
-        }
-        found
-    }
-
     fn get_meta(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         self.snapshot
             .get_cf(self.database.family(Family::Meta), key)
@@ -193,6 +172,33 @@ impl ReadPoint {
             self.database.note_damage(error.as_ref());
             StorageError::engine(what)(error)
         })
+    }
+}
+
+// These take no read point. Releasing one makes RocksDB rewrite the lowest files that it has not compacted yet, and a
+// compaction that meets a corrupt block stops the node.
+impl Database {
+    /// The partitions that have a replica here, each with its current generation, as far as they can be read.
+    pub(super) fn generations(&self) -> Vec<(PartitionId, Generation)> {
+        let records = self.replica_records().into_iter();
+        records.filter_map(|(group, it)| Some((group.partition()?, it.generation))).collect()
+    }
+
+    /// The records of all replicas, as far as they can be read.
+    pub(super) fn replica_records(&self) -> Vec<(GroupId, ReplicaRecord)> {
+        let mut found = Vec::new();
+        let options = scan_options(keys::replicas());
+        let mut replicas = self.inner.db.raw_iterator_cf_opt(self.family(Family::Meta), options);
+        replicas.seek_to_first();
+        while let Some((key, value)) = replicas.item() {
+            if let Some(MetaKey::Replica(group)) = keys::parse_meta(key)
+                && let Ok(record) = codec::decode::<ReplicaRecord>(key, value)
+            {
+                found.push((group, record));
+            }
+            replicas.next();
+        }
+        found
     }
 }
 

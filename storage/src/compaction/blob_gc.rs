@@ -89,8 +89,8 @@ pub(super) fn round(
         }
     }
     let share = ((files.len() as f64 + 0.5) / all.len() as f64).min(1.0);
-    // The optimized mode skips the files that level 0 was just merged into, and can miss old files beyond them. Under
-    // steady writes it misses the same files every time.
+    // The optimized mode skips the files that level 0 was just merged into. It also ends at the first step that has only
+    // such files, so under steady writes it misses the same later files every time.
     let lowest = match is_retry {
         true => BottommostLevelCompaction::Force,
         false => BottommostLevelCompaction::ForceOptimized,
@@ -102,9 +102,40 @@ pub(super) fn round(
 
 #[cfg(test)]
 mod tests {
+    use kvcore::storage::WriteOp;
+
     use super::*;
+    use crate::tests::support::{Fixture, record, varied_bytes, view};
 
     const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_retry_reaches_the_table_files_beyond_those_that_clients_keep_writing() {
+        let mut fixture = Fixture::with_replica(1);
+        fixture.write(vec![WriteOp::View { state: view(1) }]);
+        let database = fixture.database.clone();
+        database.follow_level();
+        // Each generation gets its own table file, and each step of a compaction takes one file.
+        let one_file = [("max_compaction_bytes", "1")];
+        database.inner.db.set_options_cf(database.family(Family::Data), &one_file).unwrap();
+        for generation in 1..=4 {
+            fixture.put(generation, b"key", record(1, &varied_bytes(generation, 64 << 10)));
+        }
+        database.compact(Family::Data, &keys::everything(), None);
+        let oldest = database.blob_files().unwrap()[0].number;
+
+        let space = Space { available: 1000 * MIB, headroom: 1000 * MIB, is_short: false };
+        let mut survives = |is_retry| {
+            fixture.put(1, b"key", record(2, b"small"));
+            round(&database, oldest, u64::MAX, space, is_retry).unwrap();
+            inspect::blob_garbage(&database).contains_key(&oldest)
+        };
+        assert!(
+            survives(false),
+            "the optimized mode misses no file here, so the test shows nothing"
+        );
+        assert!(!survives(true));
+    }
 
     #[test]
     fn a_busy_node_tolerates_more_garbage_and_rounds_continue_below_where_they_began() {

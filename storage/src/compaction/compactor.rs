@@ -369,7 +369,7 @@ impl Compactor {
 
     /// The partitions that have a replica here. The data of others is swept, and compacted then.
     fn all_partitions(&self) -> BTreeSet<PartitionId> {
-        self.database.read_point().generations().into_iter().map(|(it, _)| it).collect()
+        self.database.generations().into_iter().map(|(it, _)| it).collect()
     }
 
     fn bytes_of(&self, partition: PartitionId) -> u64 {

@@ -106,8 +106,7 @@ fn tolerated(live: u64, load: Load, space: Space) -> u64 {
 fn measure(database: &Database) -> Usage {
     let total = database.all_table_bytes(Family::Log);
     let mut live = 0;
-    let records = database.read_point().replica_records();
-    for (group, record) in records {
+    for (group, record) in database.replica_records() {
         let range = keys::log_range(group, record.truncated.index.next(), LogIndex(u64::MAX));
         live += database.table_bytes(Family::Log, &range);
     }

@@ -199,7 +199,7 @@ impl Survey {
         self.pass = Some(Pass {
             coverage,
             is_urgent: false,
-            current: database.read_point().generations().into_iter().collect(),
+            current: database.generations().into_iter().collect(),
             next: from.clone(),
             from,
             tally: Tally::default(),

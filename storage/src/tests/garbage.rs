@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use kvcore::storage::{ReplicaRecord, WriteOp};
 use kvcore::{Generation, LogIndex, LogPosition, Term};
+use rocksdb::WaitForCompactOptions;
 use rocksdb::perf::PerfMetric;
 
 use super::space::wait_until_small;
@@ -119,6 +120,27 @@ fn a_store_without_garbage_is_not_rewritten_and_is_read_only_once() {
     compactors.idle();
     let blocks_read = counted(PerfMetric::BlockReadCount, || compactors.idle());
     assert_eq!((blocks_read, table_files(&fixture)), (0, before));
+}
+
+#[test]
+fn looking_for_garbage_after_a_start_makes_rocksdb_rewrite_no_file() {
+    let mut fixture = store();
+    fill(&mut fixture, 1, 100, 1 << 10);
+    let mut fixture = fixture.reopen().0;
+    fixture.put(1, b"another", record(1, b"v"));
+    let settled_files = || {
+        fixture.database.inner.db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
+        table_files(&fixture)
+    };
+    let before = settled_files();
+    Compactors::of(&fixture).idle();
+    assert_eq!(settled_files(), before);
+    drop(fixture.database.read_point());
+    assert_ne!(
+        settled_files(),
+        before,
+        "RocksDB has nothing to rewrite, so the test shows nothing"
+    );
 }
 
 #[test]

@@ -14,6 +14,6 @@ mod reads;
 mod restart;
 mod snapshots;
 mod space;
-mod support;
+pub(crate) mod support;
 mod sync;
 mod truncated;
