@@ -43,8 +43,8 @@ pub struct Settings {
     pub reads_per_group_max: usize,
     /// Bytes of commands that share one entry.
     pub entry_bytes_max: usize,
-    /// A turn that writes so many bytes of records leaves the rest of what is committed to the next one: a short command
-    /// may write a long value anew, and many of them more than there is memory.
+    /// A turn whose rows take this much memory leaves the other committed entries to the next turn. Rows can be far
+    /// larger than their entries: a short command may rewrite a long value, and a tiny row has a fixed overhead.
     pub turn_bytes_max: usize,
     /// Bytes of values that all partitions together read ahead for entries that wait to be applied. What a
     /// partition's next entry needs is read in any case.

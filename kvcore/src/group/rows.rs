@@ -12,6 +12,11 @@ use crate::partition::system::{Due, Memory};
 use crate::partition::{Need, Record, RecordHead, Records, RowKind, RowRead};
 use crate::storage::{ReadError, Store, Unreadable, WriteOp};
 
+/// The memory of a changed row beside its key and value: here, in the turn's batch, and in the store's batch.
+const ROW_BYTES: usize = 384;
+/// Capacity for more rows is freed after each turn. Otherwise every partition would keep that of its largest turn.
+const ROWS_KEPT: usize = 28;
+
 /// The rows that are changed and not written yet.
 #[derive(Debug, Default)]
 pub(crate) struct Written {
@@ -105,7 +110,9 @@ impl Written {
                 ops.extend(rows.drain().map(op(generation)));
                 ops[start..].sort_unstable_by(|one, other| key(one).cmp(&key(other)));
             }
+            rows.shrink_to(ROWS_KEPT);
         }
+        self.before.shrink_to(ROWS_KEPT);
     }
 
     fn rows(&mut self, kind: RowKind) -> &mut Rows {
@@ -153,6 +160,9 @@ impl<R, S: Store> TurnRecords<'_, '_, R, S> {
         let entry = self.written.entry;
         self.turn.record_bytes += value.as_ref().map_or(0, Bytes::len);
         let before = self.written.rows(kind).insert(key.clone(), Row { value, entry });
+        if before.is_none() {
+            self.turn.record_bytes += ROW_BYTES + key.len();
+        }
         let replaced = before.as_ref().and_then(|row| row.value.as_ref()).map_or(0, Bytes::len);
         self.turn.record_bytes = self.turn.record_bytes.saturating_sub(replaced);
         if before.as_ref().is_none_or(|row| row.entry != entry) {
@@ -210,4 +220,24 @@ impl<R, S: Store> Records for TurnRecords<'_, '_, R, S> {
 
 fn unreadable(error: impl std::fmt::Display) -> Unavailable {
     Unavailable::Unreadable(Unreadable { reason: error.to_string() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_turn_leaves_no_capacity_behind() {
+        let mut written = Written::default();
+        for number in 0..1000_u32 {
+            let key = Bytes::copy_from_slice(&number.to_be_bytes());
+            written.records.insert(key.clone(), Row { value: None, entry: 0 });
+            written.before.push((RowKind::Record, key, None));
+        }
+        written.end_entry();
+        let mut ops = Vec::new();
+        written.take_into(&mut ops, PartitionId::new(0), Generation(1));
+        assert_eq!(ops.len(), 1000);
+        assert!(written.records.capacity().max(written.before.capacity()) <= 2 * ROWS_KEPT);
+    }
 }

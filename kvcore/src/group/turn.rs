@@ -27,7 +27,7 @@ pub(crate) struct Turn<'a, R> {
     pub settings: &'a Settings,
     pub faults: Faults,
     pub batch: &'a mut WriteBatch,
-    /// Bytes of the records in the batch.
+    /// The memory of the rows in the batch.
     pub record_bytes: usize,
     /// Bytes of values that each partition may read ahead.
     pub prefetch_bytes: usize,

@@ -52,3 +52,22 @@ fn no_read_passes_what_is_committed_and_not_applied_yet() {
     read(&mut trio, leader);
     assert!(trio.applied(leader, group()) >= behind.commit);
 }
+
+#[test]
+fn tiny_rows_count_against_the_size_of_a_turn() {
+    let (mut trio, _) = with_leader(0);
+    // All values together are smaller.
+    (trio.settings.entry_bytes_max, trio.settings.turn_bytes_max) = (1, 1000);
+    (0..3).for_each(|number| trio.restart(number));
+    let leader = trio.run_until("a leader", |trio| trio.leader(group()));
+    read(&mut trio, leader);
+    for number in 0..30 {
+        let command = put(&number.to_string(), "v");
+        trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
+    }
+    let behind = trio.run_until("a backlog", |trio| {
+        trio.summary(leader, group()).filter(|it| it.applied.get() + 10 < it.commit.get())
+    });
+    read(&mut trio, leader);
+    assert!(trio.applied(leader, group()) >= behind.commit);
+}
