@@ -328,7 +328,7 @@ impl Config {
         if self.answers_bytes_max < self.value_bytes_max {
             return rule("response_buffer_bytes must be at least value_bytes_max");
         }
-        if self.log_retain_bytes_max < self.log_truncate_bytes {
+        if self.log_retain_bytes_max < self.log_truncate_bytes && !self.is_log_retention_tiny() {
             return rule("log_retain_bytes_max must be at least log_truncate_bytes");
         }
         if self.shards > Shards::MAX.get() {

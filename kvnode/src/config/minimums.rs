@@ -8,8 +8,14 @@ use super::value::ByteSize;
 
 const KIB: usize = 1 << 10;
 const MIB: usize = 1 << 20;
+const LOG_BYTES_MIN: usize = KIB;
 
 impl Config {
+    /// Whether [`Config::raise_tiny_sizes`] will raise `log_retain_bytes_max`.
+    pub(super) fn is_log_retention_tiny(&self) -> bool {
+        (1..LOG_BYTES_MIN).contains(&self.log_retain_bytes_max.get())
+    }
+
     /// Raises the settings that are below their minimum. Returns a warning for each.
     #[must_use]
     pub fn raise_tiny_sizes(&mut self) -> Vec<String> {
@@ -32,9 +38,10 @@ impl Config {
         raise("memtable_bytes", &mut self.memtable_bytes, MIB, 16 * MIB);
         raise("wal_bytes_max", &mut self.wal_bytes_max, 64 * KIB, 64 * MIB);
         raise("block_cache_bytes", &mut self.block_cache_bytes, KIB, 32 * MIB);
-        raise("log_retain_bytes_max", &mut self.log_retain_bytes_max, KIB, 16 * MIB);
+        let retain = self.log_truncate_bytes.get().max(16 * MIB);
+        raise("log_retain_bytes_max", &mut self.log_retain_bytes_max, LOG_BYTES_MIN, retain);
         let truncate = self.log_retain_bytes_max.get().min(64 * KIB);
-        raise("log_truncate_bytes", &mut self.log_truncate_bytes, KIB, truncate);
+        raise("log_truncate_bytes", &mut self.log_truncate_bytes, LOG_BYTES_MIN, truncate);
         warnings
     }
 }

@@ -9,6 +9,7 @@ fn a_size_without_its_unit_is_raised_with_a_warning() {
         ("memtable_bytes", "16MiB"),
         ("wal_bytes_max", "64MiB"),
         ("block_cache_bytes", "32MiB"),
+        ("log_retain_bytes_max", "16MiB"),
         ("log_truncate_bytes", "64KiB"),
     ];
     for (name, raised) in table {
