@@ -94,10 +94,17 @@ impl Router {
     ) -> Result<KeyPage, RequestError> {
         let pool = self.store.core.memory().pool(Purpose::Scans);
         for (turns, is_large) in [(&self.listings, false), (&self.large_listings, true)] {
+            let is_contended = is_large || turns.available_permits() == 0;
             let Ok(Ok(_turn)) = timeout_at(deadline.into(), turns.acquire()).await else { break };
             let listing = Listing { deadline, is_large, pool, memory: Mutex::new(pool.charge(0)) };
             match self.list_once(range.clone(), order, skipped, &listing).await {
                 Err(RequestError::Overloaded) if Instant::now() < deadline => {}
+                // The listing has spent its time in queues, so the timeout says nothing about the leader.
+                Err(RequestError::NoLeader { partition })
+                    if is_contended && self.first_unavailable(&[partition]).is_none() =>
+                {
+                    break;
+                }
                 page => return page,
             }
         }

@@ -1,10 +1,12 @@
 //! The router between a core and peers that do as they are told.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use kvapi::scan::ScanOrder;
 use kvcore::message::PeerMessage;
 use kvcore::partition::{Action, Command, Condition, Once, Write, WriteOutcome};
 use kvcore::{Event, Faults, GroupId, NotLeader, Refusal, Reply, Version};
@@ -13,6 +15,7 @@ use storage::{Database, StorageSettings};
 use tempfile::TempDir;
 
 use super::route::ATTEMPT;
+use super::scan::LISTINGS_MAX;
 use super::{Consistency, RequestOptions, Router};
 use crate::core_handle::groups::GroupTable;
 use crate::core_handle::{CoreHandle, Input, ReplyTo};
@@ -23,6 +26,7 @@ use crate::replica::scripts::Scripts;
 use crate::replica::store::LocalStore;
 use crate::replica::transactions::TransactionQueues;
 use crate::rpc::error::{Outcome, RequestError};
+use crate::rpc::listing::KeyRange;
 use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
 use crate::runtime::memory::Pool;
 use crate::transport::tests::support::{CLUSTER, member, registration, socket, state};
@@ -375,6 +379,27 @@ async fn only_so_many_requests_keep_waiting_for_a_partition_without_a_leader() {
     setup.scripts[1].reactions.lock().unwrap().push_back(Reaction::Apply);
     router.write(put(&key), within(LONG)).await.unwrap();
     assert_eq!(router.first_unavailable(&partitions), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_listing_that_times_out_after_queuing_does_not_blame_the_leader() {
+    let setup = setup([Script::default(), Script::default(), Script::default()]).await;
+    let (router, skipped) = (&setup.router, BTreeSet::new());
+    let (prefix, after) = (Bytes::new(), None);
+    let range = KeyRange { prefix, after, keys_max: 1, bytes_max: 1, keys_only: true };
+    let list = |time| router.list(range.clone(), ScanOrder::Key, &skipped, Instant::now() + time);
+    let error = list(Duration::ZERO).await.unwrap_err();
+    assert!(matches!(error, RequestError::NoLeader { .. }), "{error:?}");
+
+    let others = router.listings.try_acquire_many(LISTINGS_MAX as u32).unwrap();
+    let mut queued = Box::pin(list(SHORT));
+    let first_poll = queued.as_mut().now_or_never();
+    drop(others);
+    let listed = match first_poll {
+        Some(listed) => listed,
+        None => queued.await,
+    };
+    assert_eq!(listed, Err(RequestError::Overloaded));
 }
 
 #[tokio::test(flavor = "multi_thread")]
