@@ -81,6 +81,12 @@ impl DiskHeadroom {
         (self.spare_bytes / SPARE_ONE_IN).max(self.reserve_bytes / RESERVE_ONE_IN)
     }
 
+    /// The overwritten bytes that a snapshot may keep on disk while no transfer reads it.
+    #[must_use]
+    pub fn idle_snapshot_budget(self) -> u64 {
+        self.log_budget() / 2
+    }
+
     fn pressure(self, logs: RetainedLogs) -> LogPressure {
         let per_mille_of = |budget: u64| {
             u16::try_from(logs.bytes.saturating_mul(1000) / budget.max(1)).unwrap_or(u16::MAX)

@@ -7,7 +7,8 @@ use kvcore::Event;
 use kvcore::flow::Pressure;
 use kvcore::flow::log_space::DiskHeadroom;
 use kvcore::message::DiskRoom;
-use metrics::gauge;
+use metrics::{counter, gauge};
+use storage::snapshot::Snapshots;
 use storage::{Database, DiskGuard};
 use tokio::sync::watch;
 
@@ -36,10 +37,11 @@ pub(super) async fn await_readiness(router: Arc<Router>) {
     }
 }
 
-/// Tells the core how much room the disk has, and writes out what memory holds where that is scarce.
+/// Reports the free disk space to the core. If it is scarce, flushes the memtables and drops idle snapshots.
 pub(super) async fn watch_disk(
     disk: Arc<DiskGuard>,
     database: Database,
+    offers: Snapshots,
     core: CoreHandle,
     mut synced: watch::Receiver<()>,
 ) {
@@ -47,10 +49,14 @@ pub(super) async fn watch_disk(
     let mut told = DiskRoom::Enough;
     let mut told_spare = None;
     loop {
-        let (disk, database) = (Arc::clone(&disk), database.clone());
+        let (disk, database, offers) = (Arc::clone(&disk), database.clone(), offers.clone());
         let look = move || {
             let unflushed = database.unflushed_bytes();
             let (room, headroom) = (disk.check(unflushed)?, disk.headroom(unflushed)?);
+            if database.is_short_of_space() {
+                let dropped = offers.discard_idle(headroom.idle_snapshot_budget(), Instant::now());
+                counter!("ringkv_snapshots_dropped_total").increment(dropped as u64);
+            }
             if room != DiskRoom::Enough {
                 database.free_log_files(disk.reserve() / 8, disk.space()?.available);
             }

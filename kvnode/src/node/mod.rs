@@ -262,7 +262,7 @@ impl Node {
             disk: Arc::clone(&disk),
             copies: copies.clone(),
             copy_threads,
-            snapshots: offers,
+            snapshots: offers.clone(),
         }
         .spawn()
         .map_err(StartError::Thread)?;
@@ -295,7 +295,13 @@ impl Node {
         tasks.spawn(registrar.run());
         tasks.spawn(keeper.run());
         tasks.spawn(core.pacer().clone().run());
-        tasks.spawn(watch_disk(Arc::clone(&disk), database.clone(), core.clone(), synced.clone()));
+        tasks.spawn(watch_disk(
+            Arc::clone(&disk),
+            database.clone(),
+            offers,
+            core.clone(),
+            synced.clone(),
+        ));
         tasks.spawn(watch_pressure(Arc::clone(&disk), database.clone(), core.clone(), synced));
         let repairer = Evictor {
             view: local.view().clone(),

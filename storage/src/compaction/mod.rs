@@ -126,7 +126,7 @@ impl Database {
     #[expect(unsafe_code, reason = "the wrapper has no call for this")]
     pub fn stop_compactions(&self) {
         self.inner.compactions.is_stopping.store(true, Ordering::Relaxed);
-        self.inner.write_rate.set_pace(None);
+        self.inner.write_rate.lift();
         // SAFETY: the store is open while `self` lives, and the call may come from any thread.
         unsafe { ffi::rocksdb_disable_manual_compaction(self.inner.db.as_raw_ptr()) }
     }
@@ -220,6 +220,11 @@ impl Database {
         if let Err(error) = db.disable_file_deletions().and_then(|()| db.enable_file_deletions()) {
             tracing::warn!(%error, "cannot delete obsolete files");
         }
+    }
+
+    /// Bytes of the records that have been written since the store was opened.
+    pub(crate) fn written_bytes(&self) -> u64 {
+        self.written().bytes
     }
 
     fn written(&self) -> Written {

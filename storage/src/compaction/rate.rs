@@ -86,6 +86,11 @@ impl WriteRate {
         std::mem::take(&mut state.paced)
     }
 
+    /// Removes all limits, so that the store can close without waiting for a slow flush.
+    pub(super) fn lift(&self) {
+        self.state().change(|state| (state.ceiling, state.pace) = (UNLIMITED, None));
+    }
+
     /// An urgent compaction suspends the limit for reclaiming.
     pub(super) fn reclaiming(&self, is_urgent: bool) -> Reclaiming<'_> {
         self.state().change(|state| {
@@ -109,15 +114,19 @@ impl State {
         self.pace.filter(|_| self.running > 0 && self.urgent == 0)
     }
 
+    fn rate(&self) -> u64 {
+        self.current_pace().unwrap_or(self.ceiling).clamp(1, self.ceiling)
+    }
+
     fn change(&mut self, change: impl FnOnce(&mut Self)) {
-        let before = self.current_pace();
+        let before = self.rate();
         // SAFETY: the limiter lives as long as `self`.
         let count = unsafe { ringkv_ratelimiter_bytes(self.limiter) } as u64;
         let new = count.saturating_sub(std::mem::replace(&mut self.counted, count));
-        self.paced += before.map_or(0, |_| new);
+        self.paced += self.current_pace().map_or(0, |_| new);
         change(self);
-        if self.current_pace() != before {
-            let rate = self.current_pace().unwrap_or(self.ceiling).clamp(1, self.ceiling);
+        let rate = self.rate();
+        if rate != before {
             // SAFETY: as above, and the rate is positive.
             unsafe { ringkv_ratelimiter_set_rate(self.limiter, rate as i64) }
         }

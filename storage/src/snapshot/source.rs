@@ -3,6 +3,7 @@
 use std::collections::{HashMap, VecDeque};
 use std::ops::{ControlFlow, Range};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::snapshot::{BuiltSnapshot, SnapshotManifest};
@@ -25,6 +26,8 @@ const AHEAD_MAX: usize = 4;
 const AHEAD_BYTES_MAX: usize = 4 << 20;
 /// IDs that one sync reserves.
 const IDS_RESERVED: u64 = 1024;
+/// A transfer that has requested no chunk for this long is paused or has failed.
+const IDLE_AFTER: Duration = Duration::from_secs(30);
 
 /// Why there is no snapshot.
 #[derive(Debug, Error)]
@@ -95,6 +98,10 @@ struct Source {
     is_streamed: bool,
     /// Where each chunk starts, up to the first one that has never been read.
     starts: Vec<Start>,
+    /// The bytes that the store had written when the snapshot was taken.
+    written_bytes: u64,
+    /// When a chunk was last requested.
+    requested_at: Option<Instant>,
 }
 
 #[derive(Clone, Debug)]
@@ -149,6 +156,8 @@ impl Snapshots {
         }
         let manifest = &mut built.manifest;
         (manifest.chunks, manifest.bytes) = (total.chunks, total.bytes);
+        // The time of this read must not count against the receiver.
+        source.written_bytes = self.database.written_bytes();
         manifest.checksum = total.checksum();
         lock(&self.open).insert(source.id, Arc::new(Mutex::new(source)));
         Ok(built)
@@ -171,6 +180,23 @@ impl Snapshots {
         lock(&self.ahead.0).retain(|(of, ..)| *of != id);
     }
 
+    /// Drops the snapshots that no transfer is reading, if the store has written more than `written_max` bytes since they
+    /// were taken. A snapshot keeps every value on disk that those writes have replaced. Returns how many were dropped.
+    pub fn discard_idle(&self, written_max: u64, now: Instant) -> usize {
+        let written = self.database.written_bytes();
+        let is_costly = |source: &MutexGuard<'_, Source>| {
+            source.requested_at.is_none_or(|at| now.saturating_duration_since(at) >= IDLE_AFTER)
+                && written.saturating_sub(source.written_bytes) > written_max
+        };
+        // A snapshot that is locked is being read.
+        let costly: Vec<SnapshotId> = lock(&self.open)
+            .values()
+            .filter_map(|source| Some(source.try_lock().ok().filter(is_costly)?.id))
+            .collect();
+        costly.iter().for_each(|id| self.discard(*id));
+        costly.len()
+    }
+
     fn source(
         &self,
         group: GroupId,
@@ -189,6 +215,8 @@ impl Snapshots {
             chunk_bytes: self.database.settings().snapshot_chunk_bytes,
             is_streamed,
             starts: vec![Start { section: Section::Records, key: None }],
+            written_bytes: self.database.written_bytes(),
+            requested_at: None,
         };
         let manifest = SnapshotManifest {
             id,
@@ -251,6 +279,7 @@ impl ReadAhead {
 impl Source {
     fn chunk(&mut self, number: u32, ahead: &ReadAhead) -> Result<PlacedChunk, ChunkError> {
         let (id, index) = (self.id, number as usize);
+        self.requested_at = Some(Instant::now());
         if index >= self.starts.len() + AHEAD_MAX {
             return Err(ChunkError::NoChunk { id, number });
         }

@@ -11,7 +11,7 @@ use rocksdb::perf::PerfMetric;
 use super::space::wait_until_small;
 use super::support::*;
 use crate::keys::{self, Family};
-use crate::{Compactor, DiskGuard, LogCompactor};
+use crate::{Compactor, Database, DiskGuard, LogCompactor, StorageSettings, StoreHandle};
 
 const MIB: u64 = 1 << 20;
 /// Large values or entries in a store, each of 64 KiB: 24 MiB.
@@ -141,6 +141,24 @@ fn looking_for_garbage_after_a_start_makes_rocksdb_rewrite_no_file() {
         before,
         "RocksDB has nothing to rewrite, so the test shows nothing"
     );
+}
+
+#[test]
+fn a_stopping_store_flushes_without_the_rate_limit() {
+    let directory = tempfile::tempdir().unwrap();
+    // At this rate, the flush would take a quarter of an hour.
+    let settings = StorageSettings { compaction_bytes_per_second: 1 << 10, ..settings() };
+    let (database, _, _) = Database::open(directory.path(), settings).unwrap();
+    let mut fixture = Fixture { store: StoreHandle::new(database.clone()), database, directory };
+    fill(&mut fixture, 1, 16, 64 << 10);
+    fixture.database.stop_compactions();
+    let (flushed, has_flushed) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        fixture.flush();
+        drop(fixture);
+        flushed.send(())
+    });
+    has_flushed.recv_timeout(Duration::from_secs(60)).expect("the flush ends");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::ops::ControlFlow;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::partition::Digest;
@@ -100,6 +100,25 @@ fn install(target: &Fixture, manifest: &SnapshotManifest, chunks: &[Bytes]) {
         installer.add_chunk(number, chunk).unwrap();
     }
     installer.finish().unwrap();
+}
+
+#[test]
+fn only_idle_snapshots_are_dropped_once_they_pin_too_much() {
+    let mut source = source(100);
+    let snapshots = Snapshots::new(source.database.clone());
+    let open = || snapshots.open(group(), node_id(1)).unwrap().manifest.id;
+    let (waiting, running) = (open(), open());
+    snapshots.chunk(running, 0).unwrap();
+    source.put(1, b"key", record(2, &[0; 1000]));
+    let (fresh, now) = (open(), Instant::now());
+
+    assert_eq!(snapshots.discard_idle(2000, now), 0);
+    assert_eq!(snapshots.discard_idle(500, now), 1);
+    assert!(matches!(snapshots.chunk(waiting, 0), Err(ChunkError::NoSnapshot(_))));
+    snapshots.chunk(running, 1).unwrap();
+    assert_eq!(snapshots.discard_idle(500, now + Duration::from_secs(3600)), 1);
+    assert!(matches!(snapshots.chunk(running, 2), Err(ChunkError::NoSnapshot(_))));
+    snapshots.chunk(fresh, 0).unwrap();
 }
 
 /// A source with rows that no client sees beside its records: three things that end.

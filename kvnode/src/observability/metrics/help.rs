@@ -47,6 +47,7 @@ const COUNTERS: &[(&str, &str)] = &[
     ("ringkv_prefetches_total", "Times that a partition waited for disk reads to apply writes."),
     ("ringkv_snapshot_received_bytes_total", "Snapshot bytes received."),
     ("ringkv_snapshot_sent_bytes_total", "Snapshot bytes sent."),
+    ("ringkv_snapshots_dropped_total", "Idle snapshots dropped to reclaim disk space."),
     ("ringkv_store_background_errors_total", "RocksDB background errors."),
     ("ringkv_writes_throttled_total", "Writes rejected by flow control, by limit."),
     ("ringkv_writes_total", "Client writes accepted by partition leaders on this node."),
@@ -115,6 +116,7 @@ const RARE: &[&str] = &[
     "ringkv_peer_messages_refused_total",
     "ringkv_snapshot_received_bytes_total",
     "ringkv_snapshot_sent_bytes_total",
+    "ringkv_snapshots_dropped_total",
 ];
 
 /// As [`RARE`], by the channel of the connection.
