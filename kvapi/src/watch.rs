@@ -8,6 +8,9 @@ use utoipa::ToSchema;
 pub const WATCH_PATH: &str = "/v1/watch";
 /// Media type of the response.
 pub const CONTENT_TYPE_EVENTS: &str = "text/event-stream";
+/// `true` in a request if the client can resume beside an unavailable partition: it skips repeated events even after a
+/// `progress` event, and reads [`KV_TOKEN_UNCHECKED`].
+pub const KV_PARTIAL_RESUME: HeaderName = HeaderName::from_static("kv-partial-resume");
 /// `true` in the response if an unavailable partition may have lost writes from before the resume token. If it has,
 /// the stream ends when the partition recovers.
 pub const KV_TOKEN_UNCHECKED: HeaderName = HeaderName::from_static("kv-token-unchecked");

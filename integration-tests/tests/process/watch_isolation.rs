@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions};
+use integration_tests::plain_http;
 use integration_tests::wait::wait_for;
 use kvapi::PutOptions;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -83,6 +84,15 @@ async fn open_new_and_resumed_watches_continue_while_partitions_have_no_majority
     let (new, resumed) = tokio::try_join!(open(alive[1], "&values=true"), open(alive[2], &from))?;
     let mut watches = [early, new, resumed];
 
+    // Clients of 0.2.0 check for a rollback with this request.
+    let url = format!("http://{}/v1/watch?prefix=w/", cluster.node(alive[2]).client_address());
+    let (http, token) = (plain_http::client().build()?, watches[0].first_token()?.to_owned());
+    let check = || http.post(&url).header("KV-Timeout-Ms", "1000").body(token.clone());
+    let status = check().send().await?.status();
+    ensure!(status == 503, "a client that needs every partition got {status}");
+    let status = check().header("KV-Partial-Resume", "true").send().await?.status();
+    ensure!(status == 200, "a client that accepts a partial resume got {status}");
+
     let once = PutOptions { once: true, ..PutOptions::default() };
     let event = |key: &str| format!("\"value\":\"{key}\"");
     for (keys, is_sick) in [(&healthy, false), (&sick, true)] {
@@ -102,6 +112,11 @@ async fn open_new_and_resumed_watches_continue_while_partitions_have_no_majority
             watch.read_until("event: progress", last).await?;
         }
     }
+    wait_for("a full resume", DEADLINE, async || match check().send().await {
+        Ok(response) if response.status() == 200 => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await?;
     for Watch { received, .. } in &watches {
         ensure!(received.matches("event: put").count() == healthy.len() + sick.len(), "{received}");
     }

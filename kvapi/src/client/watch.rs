@@ -20,7 +20,9 @@ use super::{Client, ClientError, ListedKey, ScanOptions};
 use crate::history::History;
 use crate::paths::encode_key64;
 use crate::problem::{Problem, ProblemCode, Retry};
-use crate::watch::{EventKind, KV_TOKEN_UNCHECKED, KeyChange, Progress, WATCH_PATH, with_anchor};
+use crate::watch::{
+    EventKind, KV_PARTIAL_RESUME, KV_TOKEN_UNCHECKED, KeyChange, Progress, WATCH_PATH, with_anchor,
+};
 
 /// A node says something at least every ten seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(25);
@@ -313,6 +315,7 @@ impl Watcher {
             (*request.method_mut(), *request.uri_mut()) = (call.method, call.uri);
             pool.address(request.headers_mut());
             self.client.add_pin(request.headers_mut());
+            request.headers_mut().insert(KV_PARTIAL_RESUME, http::HeaderValue::from_static("true"));
             let answer = connection.send_request(request).await;
             Ok::<_, String>((answer.map_err(|error| error.to_string())?, connection))
         };

@@ -98,6 +98,11 @@ impl Feed {
         self.poll.failed_passes > 0
     }
 
+    /// Whether a leader has confirmed that the partition keeps events, and it is not known to be unavailable.
+    pub fn is_available(&self) -> bool {
+        self.renewal.succeeded_at.is_some() && !self.is_unavailable()
+    }
+
     /// The cursor for the events after a version.
     pub fn cursor(&self, partition: PartitionId, after: Version, seen: LogIndex) -> EventCursor {
         EventCursor { partition, after, kept_since: self.kept_since, seen }

@@ -36,6 +36,7 @@ enum Awaited {
     /// A successful renewal, because all partitions of the watch have started without one.
     Retention,
     Anchor(Anchor),
+    Available,
 }
 
 /// The result of an attempt to register.
@@ -178,6 +179,7 @@ impl Shared {
                 let is_over = match awaited {
                     Awaited::Start => feed.is_started,
                     Awaited::Retention => feed.renewal.succeeded_at.is_some(),
+                    Awaited::Available => feed.is_available(),
                     Awaited::Anchor(anchor) => {
                         feed.is_unavailable()
                             || feed.check_anchor(anchor, since) != Verdict::Unknown
@@ -211,6 +213,11 @@ impl State {
         }
         if self.check_anchors(&mut opening.anchors, opening.since) {
             return Some(Step::Reject(self.too_old(scope, true)));
+        }
+        if opening.interest.needs_full_resume
+            && let Some(partition) = scope.partitions().find(|it| !self.feeds[it].is_available())
+        {
+            return Some(Step::Wait(partition, Awaited::Available));
         }
         let mut anchors = opening.anchors.iter();
         match anchors.find(|(partition, _)| !self.feeds[partition].is_unavailable()) {

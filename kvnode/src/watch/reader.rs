@@ -46,6 +46,9 @@ pub struct Interest {
     pub prefix: Bytes,
     /// Also that a value is kept for another time, and that a partition has become read-only.
     pub all: bool,
+    /// Whether the watch resumes only with all of its partitions available, and its first token follows all missed
+    /// events.
+    pub needs_full_resume: bool,
 }
 
 impl Interest {
@@ -260,10 +263,11 @@ impl Queue {
     }
 
     /// Whether to queue a token now. The first token of a resumed watch follows the events that the watcher has missed,
-    /// except those that cannot be read.
+    /// except those that cannot be read, if the watcher accepts that.
     pub fn is_token_due(&self, is_unavailable: impl Fn(PartitionId) -> bool) -> bool {
         let is_awaited = |(partition, cursor): (&PartitionId, &Cursor)| {
-            cursor.after < cursor.target && !(cursor.has_failed && is_unavailable(*partition))
+            let is_stuck = cursor.has_failed && is_unavailable(*partition);
+            cursor.after < cursor.target && (self.interest.needs_full_resume || !is_stuck)
         };
         self.needs_token
             && !self.has_token_queued

@@ -6,15 +6,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream;
 use http::Extensions;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
+use http::request::Parts;
 use kvapi::schemas::Base64;
 use kvapi::watch::{
-    CONTENT_TYPE_EVENTS, EventKind, KV_TOKEN_UNCHECKED, KeyChange, Progress, WATCH_PATH,
+    CONTENT_TYPE_EVENTS, EventKind, KV_PARTIAL_RESUME, KV_TOKEN_UNCHECKED, KeyChange, Progress,
+    WATCH_PATH,
 };
 use kvapi::{Problem, ProblemCode};
 use kvcore::Level;
@@ -67,6 +69,17 @@ pub struct WatchParams {
     all: bool,
 }
 
+/// The headers of a watch, for the OpenAPI description.
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "the handlers read the header map")]
+struct WatchHeaders {
+    /// The client skips repeated events even after a `progress` event, and reads `KV-Token-Unchecked`. Some requests
+    /// resume beside an unavailable partition only with this header.
+    #[param(rename = "KV-Partial-Resume")]
+    partial_resume: Option<bool>,
+}
+
 /// One server-sent event.
 #[derive(ToSchema)]
 #[expect(dead_code, reason = "it stands in the description of the API alone")]
@@ -88,7 +101,7 @@ struct WatchEvent {
 #[utoipa::path(
     get,
     path = WATCH_PATH,
-    params(WatchParams),
+    params(WatchParams, WatchHeaders),
     responses((status = 200, description = "Events", content_type = CONTENT_TYPE_EVENTS, body = WatchEvent))
 )]
 pub async fn watch(
@@ -102,7 +115,8 @@ pub async fn watch(
     // Browsers that connect again repeat the path that they were given first.
     let in_header = headers.get(LAST_EVENT_ID).and_then(|token| token.to_str().ok());
     let token = in_header.map(str::to_owned).or_else(|| params.from.clone());
-    let interest = interest_of(&params, &caller)?;
+    let mut interest = interest_of(&params, &caller)?;
+    interest.needs_full_resume = !accepts_partial_resume(&headers) && has_anchor(token.as_deref());
     let wanted = Wanted { interest, token, values: params.values };
     begin(app, deadline, caller, wanted, &extensions).await
 }
@@ -111,7 +125,7 @@ pub async fn watch(
 #[utoipa::path(
     post,
     path = WATCH_PATH,
-    params(WatchParams),
+    params(WatchParams, WatchHeaders),
     request_body(content = Option<String>, content_type = "text/plain"),
     responses((status = 200, description = "Events", content_type = CONTENT_TYPE_EVENTS, body = WatchEvent))
 )]
@@ -119,21 +133,24 @@ pub async fn watch_from(
     State(app): State<Arc<App>>,
     Deadline(deadline): Deadline,
     caller: Caller,
-    extensions: Extensions,
-    version: http::Version,
     Params(params): Params<WatchParams>,
-    mut body: Body,
+    request: Request,
 ) -> Result<Response, Refusal> {
+    let (Parts { version, headers, extensions, .. }, mut body) = request.into_parts();
     if params.from.is_some() {
         let detail = "`POST` takes the resume token in the body: omit `from`, or use `GET`";
         return Err(refuse(ProblemCode::MalformedRequest, detail));
     }
-    let interest = interest_of(&params, &caller)?;
+    let mut interest = interest_of(&params, &caller)?;
     let quota = &app.quotas_of(&extensions).bodies;
     let whole =
         read(&mut body, version, TOKEN_BYTES_MAX, quota, app.limits()).await.map_err(of_body)?;
     let token = std::str::from_utf8(&whole.bytes).map_err(|_| no_token())?;
     let token = Some(token.trim().to_owned()).filter(|token| !token.is_empty());
+    // Clients of 0.2.0 check for a rollback with such a request, and take 200 to mean that there was none.
+    let may_be_check = token.is_some() && !params.values && !params.all;
+    interest.needs_full_resume =
+        !accepts_partial_resume(&headers) && (may_be_check || has_anchor(token.as_deref()));
     let wanted = Wanted { interest, token, values: params.values };
     begin(app, deadline, caller, wanted, &extensions).await
 }
@@ -143,7 +160,17 @@ fn interest_of(params: &WatchParams, caller: &Caller) -> Result<Interest, Refusa
     let prefix = key_of(params.prefix.clone(), params.prefix_b64.clone(), "prefix")?;
     let prefix = prefix.unwrap_or_default();
     caller.require(Need::Read(&prefix))?;
-    Ok(Interest { prefix, all: params.all })
+    Ok(Interest { prefix, all: params.all, needs_full_resume: false })
+}
+
+fn accepts_partial_resume(headers: &HeaderMap) -> bool {
+    headers.get(KV_PARTIAL_RESUME).is_some_and(|value| value == "true")
+}
+
+/// A client that sends an anchor skips the events that it has seen since the token. Clients of 0.2.0 do so only until
+/// the first `progress` event.
+fn has_anchor(token: Option<&str>) -> bool {
+    token.is_some_and(|token| token.contains('.'))
 }
 
 /// What somebody wants to watch.

@@ -204,6 +204,11 @@ fn describe_headers(path: &str, method: &str, operation: &mut Value) {
                 "KV-Idempotent-Replay",
                 header("boolean", "The write was applied before"),
             ),
+            (
+                path == kvapi::watch::WATCH_PATH && !is_error,
+                "KV-Token-Unchecked",
+                header("boolean", "An unavailable partition may have lost writes"),
+            ),
         ];
         for (_, name, header) in all.into_iter().filter(|(applies, _, _)| *applies) {
             response["headers"][name] = header;

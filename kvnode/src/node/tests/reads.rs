@@ -50,7 +50,7 @@ async fn a_watcher_that_catches_up_over_several_pages_is_told_each_change_once()
     let dir = TempDir::new().unwrap();
     let node = alone(&dir).await;
     let watch = async |from| {
-        let interest = Interest { prefix: "{t}".into(), all: false };
+        let interest = Interest { prefix: "{t}".into(), ..Interest::default() };
         node.watches().begin(interest, from, within(PATIENCE).deadline).await.unwrap()
     };
     let mut early = watch(None).await;

@@ -17,8 +17,11 @@ struct Watcher {
 impl Watcher {
     /// Each cursor is a partition, the watcher's version and the head.
     fn new(cursors: &[(PartitionId, u64, u64)]) -> Self {
+        Self::with_interest(cursors, Interest { prefix: "a".into(), ..Interest::default() })
+    }
+
+    fn with_interest(cursors: &[(PartitionId, u64, u64)], interest: Interest) -> Self {
         let budget = Budget::new(&Pool::new(1 << 20));
-        let interest = Interest { prefix: "a".into(), all: false };
         let reader = Reader::new(Scope { first: 0, count: 2 }, interest, Instant::now(), &budget);
         for &(partition, after, head) in cursors {
             let cursor = Cursor { after: Version(after), target: Version(head), has_failed: false };
@@ -117,6 +120,15 @@ fn the_first_token_waits_for_missed_events_unless_they_cannot_be_read() {
     queue.postpone(&item(FIRST, 3));
     assert!(!queue.is_token_due(|_| false));
     assert!(queue.is_token_due(|_| true));
+}
+
+#[test]
+fn the_first_token_of_a_full_resume_waits_for_an_unavailable_partition() {
+    let interest = Interest { needs_full_resume: true, ..Interest::default() };
+    let watcher = Watcher::with_interest(&[(FIRST, 2, 9)], interest);
+    let mut queue = watcher.reader.queue();
+    queue.postpone(&item(FIRST, 3));
+    assert!(!queue.is_token_due(|_| true));
 }
 
 #[test]

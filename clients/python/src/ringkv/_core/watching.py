@@ -91,7 +91,8 @@ class Watcher:
         token = self._newest_token or ""
         if token and self._anchor:
             token = f"{token.partition('.')[0]}.{self._anchor}"
-        request = Request("POST", f"/v1/watch?{query}", body=as_bytes(token))
+        headers = {"KV-Partial-Resume": "true"}
+        request = Request("POST", f"/v1/watch?{query}", headers=headers, body=as_bytes(token))
         seconds = max(ATTEMPT_SECONDS, self.timeout / 2)
         request = bound(self._pinned(request), seconds, self.timeout)
         reply: Stream | Answer | Failure = yield Listen(node, request, seconds, SILENCE_SECONDS)
