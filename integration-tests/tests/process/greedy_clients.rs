@@ -67,6 +67,33 @@ async fn large_requests_wait_for_memory_and_stalled_clients_lose_theirs() -> any
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_connections_keep_no_large_buffer_after_a_large_request() -> anyhow::Result<()> {
+    /// Below the common limit of 1,024 descriptors.
+    const CONNECTIONS: u64 = 800;
+    /// Half of a large read buffer.
+    const BYTES_PER_CONNECTION_MAX: u64 = 64 << 10;
+    let arguments = ["--memory-bytes", "128MiB"].map(str::to_owned).to_vec();
+    let options =
+        ClusterOptions { nodes: 1, is_secure: false, arguments, ..ClusterOptions::default() };
+    let cluster = Cluster::start(options).await?;
+    let address = cluster.node(0).client_address();
+    // Parsed and rejected, so that the store's memory does not grow.
+    let batch = Request { body: vec![b' '; 200_000].into(), ..Request::new("POST", "/v1/batch") };
+    let batch = batch.header("Content-Type", "application/json").bytes(&address);
+    let (before, mut idle) = (cluster.node(0).resident_bytes()?, Vec::new());
+    for _ in 0..CONNECTIONS {
+        let mut connection = Connection::open(&address).await?;
+        connection.send(&batch).await?;
+        let reply = connection.receive(false).await?;
+        ensure!(reply.status == 400 && reply.header("connection").is_none(), "{reply}");
+        idle.push(connection);
+    }
+    let each = cluster.node(0).resident_bytes()?.saturating_sub(before) / CONNECTIONS;
+    ensure!(each < BYTES_PER_CONNECTION_MAX, "each idle connection takes {} KiB", each >> 10);
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_of_a_dead_partition_hold_up_no_other_partition() -> anyhow::Result<()> {
     /// Of each kind: more than the request buffer or the turns for scans admit.
     const CLIENTS: usize = 36;

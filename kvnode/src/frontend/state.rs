@@ -12,6 +12,7 @@ use super::limits::ClientLimits;
 use super::quotas::{ClientQuotas, ConnectionQuotas, Quotas};
 use super::rejection::Refusal;
 use crate::observability::metrics::Metrics;
+use crate::runtime::memory::{Memory, Pool, Purpose};
 use crate::service::KeyService;
 use crate::tls::Credentials;
 
@@ -22,6 +23,7 @@ pub struct Frontend {
     limits: ClientLimits,
     metrics: Arc<Metrics>,
     quotas: ClientQuotas,
+    memory: Memory,
     stopping: watch::Receiver<bool>,
     credentials: Option<Credentials>,
     /// When the cluster was last asked for news because of a token that nobody knows here.
@@ -37,7 +39,19 @@ impl Frontend {
         stopping: watch::Receiver<bool>,
     ) -> Self {
         let (quotas, asked_at) = (ClientQuotas::new(&limits), Mutex::default());
-        Self { service, limits, metrics, quotas, stopping, credentials: None, asked_at }
+        let memory = Memory::default();
+        Self { service, limits, metrics, quotas, memory, stopping, credentials: None, asked_at }
+    }
+
+    /// The same frontend, with a node's memory pools.
+    #[must_use]
+    pub fn with_memory(self, memory: Memory) -> Self {
+        Self { memory, ..self }
+    }
+
+    /// The pool for the large read buffers of HTTP connections.
+    pub fn read_buffers(&self) -> &Pool {
+        self.memory.pool(Purpose::Connections)
     }
 
     /// The same frontend, with TLS and tokens if there are credentials.

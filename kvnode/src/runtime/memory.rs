@@ -31,11 +31,13 @@ pub enum Purpose {
     Transactions,
     /// Snapshot chunks that are being sent or installed.
     Transfers,
+    /// Read buffers of HTTP connections that have received large requests.
+    Connections,
 }
 
 impl Purpose {
     /// All purposes.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Writes,
         Self::Log,
         Self::PeerInput,
@@ -44,6 +46,7 @@ impl Purpose {
         Self::Scans,
         Self::Transactions,
         Self::Transfers,
+        Self::Connections,
     ];
 
     /// Its label in metrics.
@@ -58,6 +61,7 @@ impl Purpose {
             Self::Scans => "scans",
             Self::Transactions => "transactions",
             Self::Transfers => "transfers",
+            Self::Connections => "connections",
         }
     }
 
@@ -67,7 +71,9 @@ impl Purpose {
         let (one_in, cap) = match self {
             Self::Writes => (32, 256 * MIB),
             Self::Log | Self::PeerOutput | Self::Transactions => (16, 512 * MIB),
-            Self::PeerInput | Self::Watches | Self::Scans | Self::Transfers => (32, 256 * MIB),
+            Self::PeerInput | Self::Watches | Self::Scans | Self::Transfers | Self::Connections => {
+                (32, 256 * MIB)
+            }
         };
         (memory_bytes / one_in).min(cap)
     }

@@ -121,12 +121,12 @@ pub async fn batch(
         for problem in results.iter_mut().filter_map(|result| result.problem.as_mut()) {
             problem.epoch = problem.epoch.max(epoch);
         }
-        return Ok(responses::document(&BatchAnswer { results }, share));
+        return Ok(responses::document(&app, BatchAnswer { results }, share).await);
     }
     let mut share = answers.empty_share();
     let (settled, is_repeat) = together(&app, writes, options, &mut share).await?;
     let mut answer = match settled {
-        Ok(results) => responses::document(&BatchAnswer { results }, share),
+        Ok(results) => responses::document(&app, BatchAnswer { results }, share).await,
         Err(refusal) => refusal.into_response(),
     };
     if is_repeat {

@@ -2,14 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
 
-use axum::body::Body;
 use axum::extract::State;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use bytes::Bytes;
 use http::Extensions;
-use http::header::{CONTENT_TYPE, HeaderValue};
 use kvapi::ProblemCode;
 use kvapi::scan::{
     PAGE_BYTES_MAX, PAGE_KEYS_DEFAULT, PAGE_KEYS_MAX, SCAN_PATH, ScanItem, ScanOrder, ScanPage,
@@ -27,8 +24,10 @@ use crate::frontend::rejection::{Refusal, of_request, refuse, too_many};
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Params};
-use crate::http::server::responses::admitted;
+use crate::http::server::responses::read_only_document;
 use crate::http::server::values::{bytes_of, text_or_base64};
+use crate::router::KeyPage;
+use crate::rpc::error::RequestError;
 use crate::rpc::listing::KeyRange;
 
 /// Parameters of a listing.
@@ -98,32 +97,29 @@ pub async fn scan(
     let (order, skipped) = (params.order, skipped.unwrap_or_default());
     let quota = &app.quotas_of(&extensions).answers;
     let memory = ResponseMemory::new(quota, app.limits(), 1, deadline);
-    let read = || page(&app, range.clone(), order, skipped.clone(), deadline);
-    let size = |json: &Result<Bytes, Refusal>| Some(json.as_ref().map_or(0, Bytes::len));
-    let json = memory.read(read, size).await.ok_or_else(too_many)??;
-    let body = Body::from(admitted(&app, &extensions, json, memory)?);
-    Ok(([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], body).into_response())
+    let read = || app.service().list(range.clone(), order, skipped.clone(), deadline);
+    let size = |listed: &Result<KeyPage, RequestError>| Some(listed.as_ref().map_or(0, json_bytes));
+    let listed = memory.read(read, size).await.ok_or_else(too_many)?;
+    let listed = listed.map_err(|error| of_request(error, app.service().view().as_deref()))?;
+    let keys_only = range.keys_only;
+    read_only_document(&app, &extensions, move || page(listed, keys_only), memory).await
 }
 
-/// Reads a page, and encodes it as JSON.
-async fn page(
-    app: &App,
-    range: KeyRange,
-    order: ScanOrder,
-    skipped: BTreeSet<PartitionId>,
-    deadline: Instant,
-) -> Result<Bytes, Refusal> {
-    let keys_only = range.keys_only;
-    let listed = app.service().list(range, order, skipped, deadline).await;
-    let listed = listed.map_err(|error| of_request(error, app.service().view().as_deref()))?;
+/// Estimates the size of a page as JSON, with keys and values in base64.
+fn json_bytes(listed: &KeyPage) -> usize {
+    /// The field names and the version.
+    const ITEM_BYTES: usize = 64;
+    let bytes = |(key, record): &(Bytes, Record)| (key.len() + record.value.len()) / 3 * 4;
+    listed.records.iter().map(|it| bytes(it) + ITEM_BYTES).sum()
+}
+
+fn page(listed: KeyPage, keys_only: bool) -> ScanPage {
     let (next, next_b64) = match listed.records.last() {
         Some((last, _)) if listed.more => text_or_base64(last),
         Some(_) | None => (None, None),
     };
     let item = |(key, record): (Bytes, Record)| item(&key, record, keys_only);
-    let page = ScanPage { items: listed.records.into_iter().map(item).collect(), next, next_b64 };
-    let json = serde_json::to_vec(&page).expect("a page has only strings and numbers");
-    Ok(json.into())
+    ScanPage { items: listed.records.into_iter().map(item).collect(), next, next_b64 }
 }
 
 fn partitions_of(list: &str) -> Result<BTreeSet<PartitionId>, Refusal> {

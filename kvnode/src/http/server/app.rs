@@ -11,6 +11,7 @@ use kvapi::ProblemCode;
 use placement::Epoch;
 
 use super::audit::AuditLog;
+use super::offload::Offload;
 use super::problem::{RETRY_AFTER_SECONDS, SEED_HINT};
 use super::slow::SlowRequests;
 use crate::frontend::quotas::Quotas;
@@ -28,6 +29,7 @@ pub struct App {
     name_value: HeaderValue,
     pub(crate) rendered_ring: RenderedRing,
     pub(crate) last_look: ui::LastLook,
+    pub(super) offload: Offload,
     pub(super) slow: SlowRequests,
     pub(super) security: HttpSecurity,
 }
@@ -61,6 +63,7 @@ impl App {
             admin,
             rendered_ring: RenderedRing::default(),
             last_look: ui::LastLook::default(),
+            offload: Offload::new(),
             slow: SlowRequests::default(),
             security: HttpSecurity::default(),
         }

@@ -191,7 +191,7 @@ async fn connection(
     let mut watchdog = Watchdog::new(Arc::clone(&activity), app.limits(), Instant::now());
     let mut ticks = interval(watchdog.interval());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let io = TokioIo::new(Watched::new(stream, Arc::clone(&activity)));
+    let io = TokioIo::new(Watched::new(stream, Arc::clone(&activity), app.read_buffers().clone()));
     let service = service_fn(|mut request: Request<Incoming>| {
         let is_multiplexed = request.version() == Version::HTTP_2;
         let open = activity.begin(is_multiplexed);

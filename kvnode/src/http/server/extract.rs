@@ -103,7 +103,7 @@ impl FromRequestParts<Arc<App>> for Deadline {
 #[derive(Debug)]
 pub struct Json<T>(pub T);
 
-impl<T: DeserializeOwned> FromRequest<Arc<App>> for Json<T> {
+impl<T: DeserializeOwned + Send + 'static> FromRequest<Arc<App>> for Json<T> {
     type Rejection = Refusal;
 
     async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, Refusal> {
@@ -127,7 +127,7 @@ impl FromRequest<Arc<App>> for EmptyJson {
 }
 
 /// Reads a document of a bounded length.
-pub async fn json<T: DeserializeOwned>(
+pub async fn json<T: DeserializeOwned + Send + 'static>(
     request: Request,
     app: &App,
     bytes_max: usize,
@@ -136,7 +136,7 @@ pub async fn json<T: DeserializeOwned>(
 }
 
 /// As [`json`], with the document's share of the request buffer.
-pub async fn json_with_share<T: DeserializeOwned>(
+pub async fn json_with_share<T: DeserializeOwned + Send + 'static>(
     request: Request,
     app: &App,
     bytes_max: usize,
@@ -151,17 +151,22 @@ pub async fn json_with_share<T: DeserializeOwned>(
     let quota = &app.quotas_of(&head.extensions).bodies;
     let whole =
         read(&mut body, head.version, bytes_max, quota, app.limits()).await.map_err(of_body)?;
+    let bytes = whole.bytes;
+    let document = app.offload.run(bytes.len(), move || parse_json(&bytes)).await?;
+    Ok((document, whole.share))
+}
+
+fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
     // serde takes an array as well, for the fields in their order.
-    let is_object = whole.bytes.trim_ascii_start().starts_with(b"{");
+    let is_object = bytes.trim_ascii_start().starts_with(b"{");
     if !is_object {
         return Err(refuse(ProblemCode::MalformedRequest, "the body must be a JSON object"));
     }
-    let document = serde_json::from_slice::<T>(&whole.bytes).map_err(|error| {
-        let place = if error.is_data() { place_of_error::<T>(&whole.bytes) } else { String::new() };
+    serde_json::from_slice::<T>(bytes).map_err(|error| {
+        let place = if error.is_data() { place_of_error::<T>(bytes) } else { String::new() };
         let detail = format!("invalid request body: {place}{error}");
         refuse(ProblemCode::MalformedRequest, detail)
-    })?;
-    Ok((document, whole.share))
+    })
 }
 
 /// Where in a document the first thing is that the call does not take, such as `ops[3].by`. Looked for only where there

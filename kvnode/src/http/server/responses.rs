@@ -36,11 +36,45 @@ pub fn admitted(
 }
 
 /// A document with values that were counted before.
-pub fn document(document: &impl Serialize, mut share: Share) -> Response {
-    let json = serde_json::to_vec(document).expect("documents have only strings and numbers");
+pub async fn document(
+    app: &App,
+    document: impl Serialize + Send + 'static,
+    mut share: Share,
+) -> Response {
+    let json = app.offload.run(share.count(), move || encode(&document)).await;
     // The operations have taken effect, so the document is sent even if its encoding does not fit.
     share.overdraw_to(json.len());
-    let json = held(json.into(), share);
+    json_response(held(json, share))
+}
+
+/// A document that `build` makes from values that were read through `memory`. It is rejected if its encoding does not
+/// fit, so the request must have had no effect.
+pub async fn read_only_document<T: Serialize>(
+    app: &App,
+    extensions: &Extensions,
+    build: impl FnOnce() -> T + Send + 'static,
+    memory: ResponseMemory<'_>,
+) -> Result<Response, Refusal> {
+    let json = app.offload.run(memory.bytes(), move || encode(&build())).await;
+    let Some(mut share) = memory.into_share() else {
+        return counted(app, extensions, json).map(json_response);
+    };
+    if !share.overdraw_to(json.len()) {
+        return Err(too_many());
+    }
+    Ok(json_response(held(json, share)))
+}
+
+fn encode(document: &impl Serialize) -> Bytes {
+    let mut json = serde_json::to_vec(document).expect("documents have only strings and numbers");
+    // The buffer can be twice as large as the document, and only the document is counted.
+    if json.len() >= LARGE_ANSWER_BYTES {
+        json.shrink_to_fit();
+    }
+    json.into()
+}
+
+fn json_response(json: Bytes) -> Response {
     ([(CONTENT_TYPE, HeaderValue::from_static("application/json"))], json).into_response()
 }
 

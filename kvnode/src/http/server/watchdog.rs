@@ -15,8 +15,10 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::Notify;
 
 use super::first_line::FirstLine;
+use super::read_buffer::ReadLimiter;
 use crate::frontend::limits::ClientLimits;
 use crate::observability::metrics::Closed;
+use crate::runtime::memory::Pool;
 
 /// Copying a response of up to this size for `send` costs less than the kernel's longer path for `writev`.
 const JOINED_BYTES_MAX: usize = 2048;
@@ -125,13 +127,14 @@ impl Drop for OpenRequest {
 pub struct Watched {
     stream: Stream,
     activity: Arc<Activity>,
+    reads: ReadLimiter,
 }
 
 impl Watched {
-    /// Notes what happens on `stream` in `activity`.
+    /// Notes what happens on `stream` in `activity`. A large read buffer counts against `read_buffers`.
     #[must_use]
-    pub fn new(stream: Stream, activity: Arc<Activity>) -> Self {
-        Self { stream, activity }
+    pub fn new(stream: Stream, activity: Arc<Activity>, read_buffers: Pool) -> Self {
+        Self { stream, activity, reads: ReadLimiter::new(read_buffers) }
     }
 
     /// TLS would otherwise copy up to 64 KiB for each client that reads nothing. Plain TCP has nothing to flush.
@@ -163,8 +166,9 @@ impl AsyncRead for Watched {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        self.activity.note_read(&buffer.filled()[before..]);
+        let Self { stream, activity, reads } = &mut *self;
+        let read = reads.poll_read(stream, context, buffer);
+        activity.note_read(&buffer.filled()[before..]);
         read
     }
 }
