@@ -1,10 +1,12 @@
 //! `kvctl node`: the nodes, and one of them in full.
 
-use std::time::{Duration, Instant};
+mod wait;
+
+use std::time::Duration;
 
 use comfy_table::Cell;
+use kvapi::NodeInfo;
 use kvapi::upkeep::{MAINTENANCE_PATH, MaintenanceAnswer, MaintenanceRequest};
-use kvapi::{ClusterStatus, NodeCondition, NodeInfo, NodeStatus};
 use placement::NodeName;
 
 use crate::commands::plan::bytes;
@@ -13,8 +15,6 @@ use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::input::parse_duration;
 use crate::output::{self, Format};
-
-const WAIT_POLL: Duration = Duration::from_millis(500);
 
 /// Arguments of `node`.
 #[derive(Debug, clap::Args)]
@@ -66,7 +66,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Command::Maintenance { switch, name } => {
             maintain(globals, name, switch == Switch::On).await
         }
-        Command::Wait { name, max_wait } => wait(globals, &name, max_wait).await,
+        Command::Wait { name, max_wait } => wait::wait(globals, &name, max_wait).await,
     }
 }
 
@@ -123,60 +123,6 @@ async fn maintain(globals: &Globals, node: NodeName, on: bool) -> Result<(), Fai
         }
         (false, _) => output::text(&format!("{node} is no longer in maintenance\n")),
     }
-}
-
-async fn wait(globals: &Globals, name: &NodeName, limit: Option<Duration>) -> Result<(), Failure> {
-    let (client, began, mut told) = (globals.client(), Instant::now(), String::new());
-    loop {
-        let obstacle = match client.status().await.map_err(Failure::from) {
-            Ok(status) => {
-                let node = find_node(&status, name.as_str())?;
-                match obstacle(&status, node) {
-                    Some(obstacle) => obstacle,
-                    None if globals.output == Format::Json => return output::json(node),
-                    None => return output::text(&format!("{name} is up and has caught up\n")),
-                }
-            }
-            // The node that restarts may be the only endpoint.
-            Err(failure) if matches!(failure.exit, Exit::Unreachable | Exit::Unknown) => {
-                "no endpoint responds".to_owned()
-            }
-            Err(failure) => return Err(failure),
-        };
-        if limit.is_some_and(|limit| began.elapsed() >= limit) {
-            let message = format!("gave up waiting for {name}: {obstacle}");
-            return Err(Failure::new(Exit::CheckFailed, message).with_hint("kvctl status"));
-        }
-        if obstacle != told {
-            output::note(&format!("waiting: {obstacle}"));
-            told = obstacle;
-        }
-        tokio::time::sleep(WAIT_POLL).await;
-    }
-}
-
-/// Why a node does not count as redundancy yet.
-fn obstacle(status: &ClusterStatus, node: &NodeStatus) -> Option<String> {
-    let (name, availability) = (&node.name, &status.availability);
-    let leaderless = availability.partitions_without_leader;
-    Some(match (status.condition_of(node), availability.nodes_behind.get(name)) {
-        (NodeCondition::Down, _) => format!("{name} is down"),
-        (NodeCondition::Suspect, _) => format!("{name} is missing heartbeats"),
-        (NodeCondition::DiskFull, _) => format!("the disk of {name} is full"),
-        (NodeCondition::Up, Some(behind)) => {
-            format!("{name} is behind in {}", output::count(*behind, "partition"))
-        }
-        // Without a leader, nobody knows how far behind a replica is.
-        (NodeCondition::Up, None) if leaderless > 0 => {
-            format!("no leader in {}", output::count(leaderless, "partition"))
-        }
-        (NodeCondition::Up, None)
-            if node.info.as_ref().is_some_and(|it| it.replicas_not_ready > 0) =>
-        {
-            format!("{name} is not ready yet")
-        }
-        (NodeCondition::Up, None) => return None,
-    })
 }
 
 fn in_words(info: &NodeInfo) -> String {

@@ -1,0 +1,150 @@
+//! `kvctl node wait`: waits until a node counts as redundancy again.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use kvapi::admin::{ReplicaInfo, ReplicaRole};
+use kvapi::{Client, ClusterStatus, NodeCondition, NodeStatus};
+use placement::{NodeName, PartitionId};
+
+use crate::commands::status::find_node;
+use crate::exit::{Exit, Failure};
+use crate::globals::Globals;
+use crate::output::{self, Format};
+
+const WAIT_POLL: Duration = Duration::from_millis(500);
+
+/// The leaders' commit indexes at one moment.
+///
+/// The status tolerates some lag in each partition, which can add up to hundreds of MiB on one node. So the node must
+/// also reach a watermark. The watermark does not move, so the node reaches it under steady writes too.
+#[derive(Debug)]
+struct Watermark(BTreeMap<PartitionId, u64>);
+
+impl Watermark {
+    fn of<'a>(replicas: impl Iterator<Item = &'a ReplicaInfo>) -> Self {
+        let mut commits = BTreeMap::new();
+        for leader in replicas.filter(|it| it.role == ReplicaRole::Leader) {
+            let commit = commits.entry(leader.partition).or_default();
+            *commit = leader.commit_index.max(*commit);
+        }
+        Self(commits)
+    }
+
+    /// How many of these replicas vote and have not reached the watermark.
+    fn behind(&self, replicas: &[ReplicaInfo]) -> u64 {
+        let voters = replicas.iter().filter(|it| it.role != ReplicaRole::Learner);
+        voters.filter(|it| self.0.get(&it.partition) > Some(&it.applied_index)).count() as u64
+    }
+}
+
+pub(super) async fn wait(
+    globals: &Globals,
+    name: &NodeName,
+    limit: Option<Duration>,
+) -> Result<(), Failure> {
+    let (client, began, mut told) = (globals.client(), Instant::now(), String::new());
+    let mut watermark = None;
+    loop {
+        let check = async {
+            let status = client.status().await?;
+            let node = find_node(&status, name.as_str())?;
+            let obstacle = match obstacle(&status, node) {
+                None => lag(&client, name, &mut watermark).await?,
+                obstacle => obstacle,
+            };
+            Ok::<_, Failure>((obstacle, node.clone()))
+        };
+        let obstacle = match check.await {
+            Ok((Some(obstacle), _)) => obstacle,
+            Ok((None, node)) if globals.output == Format::Json => return output::json(&node),
+            Ok((None, _)) => return output::text(&format!("{name} is up and has caught up\n")),
+            // The node that restarts may be the only endpoint.
+            Err(failure) if matches!(failure.exit, Exit::Unreachable | Exit::Unknown) => {
+                "no endpoint responds".to_owned()
+            }
+            Err(failure) => return Err(failure),
+        };
+        if limit.is_some_and(|limit| began.elapsed() >= limit) {
+            let message = format!("gave up waiting for {name}: {obstacle}");
+            return Err(Failure::new(Exit::CheckFailed, message).with_hint("kvctl status"));
+        }
+        if obstacle != told {
+            output::note(&format!("waiting: {obstacle}"));
+            told = obstacle;
+        }
+        tokio::time::sleep(WAIT_POLL).await;
+    }
+}
+
+/// Why a node does not count as redundancy yet.
+fn obstacle(status: &ClusterStatus, node: &NodeStatus) -> Option<String> {
+    let (name, availability) = (&node.name, &status.availability);
+    let leaderless = availability.partitions_without_leader;
+    Some(match (status.condition_of(node), availability.nodes_behind.get(name)) {
+        (NodeCondition::Down, _) => format!("{name} is down"),
+        (NodeCondition::Suspect, _) => format!("{name} is missing heartbeats"),
+        (NodeCondition::DiskFull, _) => format!("the disk of {name} is full"),
+        (NodeCondition::Up, Some(behind)) => {
+            format!("{name} is behind in {}", output::count(*behind, "partition"))
+        }
+        // Without a leader, nobody knows how far behind a replica is.
+        (NodeCondition::Up, None) if leaderless > 0 => {
+            format!("no leader in {}", output::count(leaderless, "partition"))
+        }
+        (NodeCondition::Up, None)
+            if node.info.as_ref().is_some_and(|it| it.replicas_not_ready > 0) =>
+        {
+            format!("{name} is not ready yet")
+        }
+        (NodeCondition::Up, None) => return None,
+    })
+}
+
+/// Why a node has not reached the watermark, which the first call sets.
+async fn lag(
+    client: &Client,
+    name: &NodeName,
+    watermark: &mut Option<Watermark>,
+) -> Result<Option<String>, Failure> {
+    fn replicas(node: &NodeStatus) -> Option<&[ReplicaInfo]> {
+        node.info.as_ref()?.replicas.as_deref()
+    }
+    let status = client.status_with_replicas().await?;
+    let Some(own) = replicas(find_node(&status, name.as_str())?) else {
+        return Ok(Some(format!("{name} does not respond")));
+    };
+    let all = status.nodes.iter().filter_map(replicas).flatten();
+    let behind = watermark.get_or_insert_with(|| Watermark::of(all)).behind(own);
+    Ok((behind > 0).then(|| format!("{name} is behind in {}", output::count(behind, "partition"))))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn replica(partition: u32, role: ReplicaRole, index: u64) -> ReplicaInfo {
+        let (partition, commit_index, applied_index) = (PartitionId::new(partition), index, index);
+        ReplicaInfo {
+            partition,
+            role,
+            leader: None,
+            term: 1,
+            commit_index,
+            applied_index,
+            generation: 1,
+        }
+    }
+
+    #[test]
+    fn a_voter_is_behind_until_it_has_applied_the_leaders_commit() {
+        let leaders = [0, 1, 2].map(|partition| replica(partition, ReplicaRole::Leader, 10));
+        let watermark = Watermark::of(leaders.iter());
+        let own = [
+            replica(0, ReplicaRole::Follower, 9),
+            replica(1, ReplicaRole::Follower, 10),
+            replica(2, ReplicaRole::Learner, 0),
+        ];
+        assert_eq!(watermark.behind(&own), 1);
+    }
+}
