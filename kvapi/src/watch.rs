@@ -9,7 +9,7 @@ pub const WATCH_PATH: &str = "/v1/watch";
 /// Media type of the response.
 pub const CONTENT_TYPE_EVENTS: &str = "text/event-stream";
 /// `true` in a request if the client can resume beside an unavailable partition: it skips repeated events even after a
-/// `progress` event, and reads [`KV_TOKEN_UNCHECKED`].
+/// `progress` event, and reads [`KV_TOKEN_UNCHECKED`] if it checks for lost writes.
 pub const KV_PARTIAL_RESUME: HeaderName = HeaderName::from_static("kv-partial-resume");
 /// `true` in the response if an unavailable partition may have lost writes from before the resume token. If it has,
 /// the stream ends when the partition recovers.

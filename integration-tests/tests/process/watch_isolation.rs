@@ -90,6 +90,8 @@ async fn open_new_and_resumed_watches_continue_while_partitions_have_no_majority
     let check = || http.post(&url).header("KV-Timeout-Ms", "1000").body(token.clone());
     let status = check().send().await?.status();
     ensure!(status == 503, "a client that needs every partition got {status}");
+    let status = check().header("KV-Partial-Resume", "yes").send().await?.status();
+    ensure!(status == 400, "an invalid header got {status}");
     let status = check().header("KV-Partial-Resume", "true").send().await?.status();
     ensure!(status == 200, "a client that accepts a partial resume got {status}");
 

@@ -14,7 +14,7 @@ use crate::storage::{ReadError, Store, Unreadable, WriteOp};
 
 /// The memory of a changed row beside its key and value: here, in the turn's batch, and in the store's batch.
 const ROW_BYTES: usize = 384;
-/// Capacity for more rows is freed after each turn. Otherwise every partition would keep that of its largest turn.
+/// Capacity for more rows is freed after each turn. Otherwise every partition would keep its peak capacity.
 const ROWS_KEPT: usize = 28;
 
 /// The rows that are changed and not written yet.

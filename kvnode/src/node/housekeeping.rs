@@ -54,8 +54,7 @@ pub(super) async fn watch_disk(
             let unflushed = database.unflushed_bytes();
             let (room, headroom) = (disk.check(unflushed)?, disk.headroom(unflushed)?);
             if database.is_short_of_space() {
-                let dropped = offers.discard_idle(headroom.idle_snapshot_budget(), Instant::now());
-                counter!("ringkv_snapshots_dropped_total").increment(dropped as u64);
+                drop_idle_snapshots(&offers, room, headroom);
             }
             if room != DiskRoom::Enough {
                 database.free_log_files(disk.reserve() / 8, disk.space()?.available);
@@ -81,6 +80,20 @@ pub(super) async fn watch_disk(
             Err(_interrupted) => return,
         }
         pause(&mut synced, told == DiskRoom::Enough).await;
+    }
+}
+
+fn drop_idle_snapshots(offers: &Snapshots, room: DiskRoom, headroom: DiskHeadroom) {
+    let mut dropped = offers.discard_idle(headroom.idle_snapshot_budget(), Instant::now());
+    if room != DiskRoom::Enough {
+        dropped += offers.discard_abandoned(Instant::now());
+    }
+    if dropped > 0 {
+        counter!("ringkv_snapshots_dropped_total").increment(dropped as u64);
+        tracing::info!(
+            dropped,
+            "dropped idle snapshots to reclaim disk space; their transfers will be retried"
+        );
     }
 }
 

@@ -79,10 +79,10 @@ struct Work {
 
 /// What has been written to `data` since the store was opened.
 #[derive(Clone, Copy, Debug, Default)]
-struct Written {
+pub(crate) struct Written {
     /// Puts and deletions.
-    rows: u64,
-    bytes: u64,
+    pub rows: u64,
+    pub bytes: u64,
     /// Bytes of the records that go to blob files.
     large_bytes: u64,
 }
@@ -222,12 +222,7 @@ impl Database {
         }
     }
 
-    /// Bytes of the records that have been written since the store was opened.
-    pub(crate) fn written_bytes(&self) -> u64 {
-        self.written().bytes
-    }
-
-    fn written(&self) -> Written {
+    pub(crate) fn written(&self) -> Written {
         self.compaction_work().written
     }
 

@@ -13,6 +13,7 @@ use thiserror::Error;
 
 use super::super::census::CountedReplica;
 use super::super::codec as stored;
+use super::super::compaction::Written;
 use super::super::database::Database;
 use super::super::error::StorageError;
 use super::super::keys::{self, DATA_PREFIX_BYTES, Family};
@@ -27,7 +28,7 @@ const AHEAD_BYTES_MAX: usize = 4 << 20;
 /// IDs that one sync reserves.
 const IDS_RESERVED: u64 = 1024;
 /// A transfer that has requested no chunk for this long is paused or has failed.
-const IDLE_AFTER: Duration = Duration::from_secs(30);
+const ABANDONED_AFTER: Duration = Duration::from_secs(30);
 
 /// Why there is no snapshot.
 #[derive(Debug, Error)]
@@ -98,10 +99,12 @@ struct Source {
     is_streamed: bool,
     /// Where each chunk starts, up to the first one that has never been read.
     starts: Vec<Start>,
-    /// The bytes that the store had written when the snapshot was taken.
-    written_bytes: u64,
-    /// When a chunk was last requested.
-    requested_at: Option<Instant>,
+    /// What the store had written when the snapshot was offered.
+    written: Written,
+    /// Whether a chunk has been requested.
+    is_started: bool,
+    /// When it was offered, or a chunk was last requested.
+    used_at: Instant,
 }
 
 #[derive(Clone, Debug)]
@@ -157,7 +160,7 @@ impl Snapshots {
         let manifest = &mut built.manifest;
         (manifest.chunks, manifest.bytes) = (total.chunks, total.bytes);
         // The time of this read must not count against the receiver.
-        source.written_bytes = self.database.written_bytes();
+        (source.written, source.used_at) = (self.database.written(), Instant::now());
         manifest.checksum = total.checksum();
         lock(&self.open).insert(source.id, Arc::new(Mutex::new(source)));
         Ok(built)
@@ -183,15 +186,25 @@ impl Snapshots {
     /// Drops the snapshots that no transfer is reading, if the store has written more than `written_max` bytes since they
     /// were taken. A snapshot keeps every value on disk that those writes have replaced. Returns how many were dropped.
     pub fn discard_idle(&self, written_max: u64, now: Instant) -> usize {
-        let written = self.database.written_bytes();
-        let is_costly = |source: &MutexGuard<'_, Source>| {
-            source.requested_at.is_none_or(|at| now.saturating_duration_since(at) >= IDLE_AFTER)
-                && written.saturating_sub(source.written_bytes) > written_max
-        };
+        let written = self.database.written().bytes;
+        self.discard_if(|source| {
+            (!source.is_started || source.is_abandoned(now))
+                && written.saturating_sub(source.written.bytes) > written_max
+        })
+    }
+
+    /// Drops the snapshots that have not been read for a long time, if any row has changed since they were taken. A
+    /// deletion writes little, but its space comes back only without the snapshot. Returns how many were dropped.
+    pub fn discard_abandoned(&self, now: Instant) -> usize {
+        let rows = self.database.written().rows;
+        self.discard_if(|source| source.is_abandoned(now) && source.written.rows < rows)
+    }
+
+    fn discard_if(&self, is_costly: impl Fn(&Source) -> bool) -> usize {
         // A snapshot that is locked is being read.
         let costly: Vec<SnapshotId> = lock(&self.open)
             .values()
-            .filter_map(|source| Some(source.try_lock().ok().filter(is_costly)?.id))
+            .filter_map(|source| Some(source.try_lock().ok().filter(|it| is_costly(it))?.id))
             .collect();
         costly.iter().for_each(|id| self.discard(*id));
         costly.len()
@@ -215,8 +228,9 @@ impl Snapshots {
             chunk_bytes: self.database.settings().snapshot_chunk_bytes,
             is_streamed,
             starts: vec![Start { section: Section::Records, key: None }],
-            written_bytes: self.database.written_bytes(),
-            requested_at: None,
+            written: self.database.written(),
+            is_started: false,
+            used_at: Instant::now(),
         };
         let manifest = SnapshotManifest {
             id,
@@ -279,7 +293,7 @@ impl ReadAhead {
 impl Source {
     fn chunk(&mut self, number: u32, ahead: &ReadAhead) -> Result<PlacedChunk, ChunkError> {
         let (id, index) = (self.id, number as usize);
-        self.requested_at = Some(Instant::now());
+        (self.is_started, self.used_at) = (true, Instant::now());
         if index >= self.starts.len() + AHEAD_MAX {
             return Err(ChunkError::NoChunk { id, number });
         }
@@ -299,6 +313,10 @@ impl Source {
             None => self.read(index)?,
         };
         Ok(PlacedChunk { bytes, last: self.starts[index + 1].section == Section::End })
+    }
+
+    fn is_abandoned(&self, now: Instant) -> bool {
+        now.saturating_duration_since(self.used_at) >= ABANDONED_AFTER
     }
 
     fn next_section(&self) -> Section {

@@ -119,6 +119,12 @@ fn only_idle_snapshots_are_dropped_once_they_pin_too_much() {
     assert_eq!(snapshots.discard_idle(500, now + Duration::from_secs(3600)), 1);
     assert!(matches!(snapshots.chunk(running, 2), Err(ChunkError::NoSnapshot(_))));
     snapshots.chunk(fresh, 0).unwrap();
+
+    let later = Instant::now() + Duration::from_secs(3600);
+    assert_eq!(snapshots.discard_abandoned(later), 0, "it pins nothing");
+    source.write(vec![delete(1, b"key")]);
+    assert_eq!(snapshots.discard_abandoned(now), 0);
+    assert_eq!(snapshots.discard_abandoned(later), 1);
 }
 
 /// A source with rows that no client sees beside its records: three things that end.

@@ -1,5 +1,6 @@
 //! `kvctl node wait`: waits until a node counts as redundancy again.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -14,27 +15,30 @@ use crate::output::{self, Format};
 
 const WAIT_POLL: Duration = Duration::from_millis(500);
 
-/// The leaders' commit indexes at one moment.
+/// The first commit index that each partition's leader has reported.
 ///
 /// The status tolerates some lag in each partition, which can add up to hundreds of MiB on one node. So the node must
 /// also reach a watermark. The watermark does not move, so the node reaches it under steady writes too.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Watermark(BTreeMap<PartitionId, u64>);
 
 impl Watermark {
-    fn of<'a>(replicas: impl Iterator<Item = &'a ReplicaInfo>) -> Self {
-        let mut commits = BTreeMap::new();
-        for leader in replicas.filter(|it| it.role == ReplicaRole::Leader) {
-            let commit = commits.entry(leader.partition).or_default();
-            *commit = leader.commit_index.max(*commit);
+    /// Adds the partitions that it does not have yet.
+    fn extend<'a>(&mut self, replicas: impl Iterator<Item = &'a ReplicaInfo>) {
+        let mut leaders: Vec<_> = replicas.filter(|it| it.role == ReplicaRole::Leader).collect();
+        // A deposed leader may not know it yet.
+        leaders.sort_by_key(|leader| Reverse(leader.term));
+        for leader in leaders {
+            self.0.entry(leader.partition).or_insert(leader.commit_index);
         }
-        Self(commits)
     }
 
-    /// How many of these replicas vote and have not reached the watermark.
+    /// How many of these replicas vote and are not known to have reached the watermark.
     fn behind(&self, replicas: &[ReplicaInfo]) -> u64 {
         let voters = replicas.iter().filter(|it| it.role != ReplicaRole::Learner);
-        voters.filter(|it| self.0.get(&it.partition) > Some(&it.applied_index)).count() as u64
+        voters
+            .filter(|it| self.0.get(&it.partition).is_none_or(|at| it.applied_index < *at))
+            .count() as u64
     }
 }
 
@@ -43,8 +47,8 @@ pub(super) async fn wait(
     name: &NodeName,
     limit: Option<Duration>,
 ) -> Result<(), Failure> {
-    let (client, began, mut told) = (globals.client(), Instant::now(), String::new());
-    let mut watermark = None;
+    let (client, began, mut reported) = (globals.client(), Instant::now(), String::new());
+    let mut watermark = Watermark::default();
     loop {
         let check = async {
             let status = client.status().await?;
@@ -69,9 +73,9 @@ pub(super) async fn wait(
             let message = format!("gave up waiting for {name}: {obstacle}");
             return Err(Failure::new(Exit::CheckFailed, message).with_hint("kvctl status"));
         }
-        if obstacle != told {
+        if obstacle != reported {
             output::note(&format!("waiting: {obstacle}"));
-            told = obstacle;
+            reported = obstacle;
         }
         tokio::time::sleep(WAIT_POLL).await;
     }
@@ -101,11 +105,11 @@ fn obstacle(status: &ClusterStatus, node: &NodeStatus) -> Option<String> {
     })
 }
 
-/// Why a node has not reached the watermark, which the first call sets.
+/// Why a node has not reached the watermark.
 async fn lag(
     client: &Client,
     name: &NodeName,
-    watermark: &mut Option<Watermark>,
+    watermark: &mut Watermark,
 ) -> Result<Option<String>, Failure> {
     fn replicas(node: &NodeStatus) -> Option<&[ReplicaInfo]> {
         node.info.as_ref()?.replicas.as_deref()
@@ -114,8 +118,8 @@ async fn lag(
     let Some(own) = replicas(find_node(&status, name.as_str())?) else {
         return Ok(Some(format!("{name} does not respond")));
     };
-    let all = status.nodes.iter().filter_map(replicas).flatten();
-    let behind = watermark.get_or_insert_with(|| Watermark::of(all)).behind(own);
+    watermark.extend(status.nodes.iter().filter_map(replicas).flatten());
+    let behind = watermark.behind(own);
     Ok((behind > 0).then(|| format!("{name} is behind in {}", output::count(behind, "partition"))))
 }
 
@@ -139,12 +143,15 @@ mod tests {
     #[test]
     fn a_voter_is_behind_until_it_has_applied_the_leaders_commit() {
         let leaders = [0, 1, 2].map(|partition| replica(partition, ReplicaRole::Leader, 10));
-        let watermark = Watermark::of(leaders.iter());
+        let mut watermark = Watermark::default();
+        watermark.extend(leaders.iter());
+        watermark.extend([replica(1, ReplicaRole::Leader, 20)].iter());
         let own = [
             replica(0, ReplicaRole::Follower, 9),
             replica(1, ReplicaRole::Follower, 10),
             replica(2, ReplicaRole::Learner, 0),
         ];
         assert_eq!(watermark.behind(&own), 1);
+        assert_eq!(watermark.behind(&[replica(3, ReplicaRole::Follower, 10)]), 1, "no leader");
     }
 }

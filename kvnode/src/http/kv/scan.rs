@@ -107,9 +107,12 @@ pub async fn scan(
 
 /// Estimates the size of a page as JSON, with keys and values in base64.
 fn json_bytes(listed: &KeyPage) -> usize {
-    /// The field names and the version.
-    const ITEM_BYTES: usize = 64;
-    let bytes = |(key, record): &(Bytes, Record)| (key.len() + record.value.len()) / 3 * 4;
+    /// The field names, the version and the expiry.
+    const ITEM_BYTES: usize = 128;
+    let bytes = |(key, record): &(Bytes, Record)| {
+        (key.len() + record.value.len()) / 3 * 4
+            + record.content_type.as_ref().map_or(0, String::len)
+    };
     listed.records.iter().map(|it| bytes(it) + ITEM_BYTES).sum()
 }
 

@@ -74,8 +74,8 @@ pub struct WatchParams {
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "the handlers read the header map")]
 struct WatchHeaders {
-    /// The client skips repeated events even after a `progress` event, and reads `KV-Token-Unchecked`. Some requests
-    /// resume beside an unavailable partition only with this header.
+    /// The client skips repeated events even after a `progress` event, and does not take 200 as proof that no writes
+    /// were lost. Some requests resume beside an unavailable partition only with this header.
     #[param(rename = "KV-Partial-Resume")]
     partial_resume: Option<bool>,
 }
@@ -116,7 +116,7 @@ pub async fn watch(
     let in_header = headers.get(LAST_EVENT_ID).and_then(|token| token.to_str().ok());
     let token = in_header.map(str::to_owned).or_else(|| params.from.clone());
     let mut interest = interest_of(&params, &caller)?;
-    interest.needs_full_resume = !accepts_partial_resume(&headers) && has_anchor(token.as_deref());
+    interest.needs_full_resume = !accepts_partial_resume(&headers)? && has_anchor(token.as_deref());
     let wanted = Wanted { interest, token, values: params.values };
     begin(app, deadline, caller, wanted, &extensions).await
 }
@@ -150,7 +150,7 @@ pub async fn watch_from(
     // Clients of 0.2.0 check for a rollback with such a request, and take 200 to mean that there was none.
     let may_be_check = token.is_some() && !params.values && !params.all;
     interest.needs_full_resume =
-        !accepts_partial_resume(&headers) && (may_be_check || has_anchor(token.as_deref()));
+        !accepts_partial_resume(&headers)? && (may_be_check || has_anchor(token.as_deref()));
     let wanted = Wanted { interest, token, values: params.values };
     begin(app, deadline, caller, wanted, &extensions).await
 }
@@ -163,8 +163,11 @@ fn interest_of(params: &WatchParams, caller: &Caller) -> Result<Interest, Refusa
     Ok(Interest { prefix, all: params.all, needs_full_resume: false })
 }
 
-fn accepts_partial_resume(headers: &HeaderMap) -> bool {
-    headers.get(KV_PARTIAL_RESUME).is_some_and(|value| value == "true")
+fn accepts_partial_resume(headers: &HeaderMap) -> Result<bool, Refusal> {
+    let Some(value) = headers.get(KV_PARTIAL_RESUME) else { return Ok(false) };
+    let detail = "`KV-Partial-Resume` must be `true` or `false`";
+    let parsed = value.to_str().ok().and_then(|text| text.parse().ok());
+    parsed.ok_or_else(|| refuse(ProblemCode::MalformedRequest, detail))
 }
 
 /// A client that sends an anchor skips the events that it has seen since the token. Clients of 0.2.0 do so only until

@@ -36,7 +36,8 @@ impl Offload {
         if bytes < INLINE_BYTES_MAX {
             return work();
         }
-        let permit = Arc::clone(&self.permits).acquire_owned().await.expect("it is never closed");
+        let permit =
+            Arc::clone(&self.permits).acquire_owned().await.expect("the semaphore is never closed");
         let task = tokio::task::spawn_blocking(move || {
             let _permit = permit;
             work()
