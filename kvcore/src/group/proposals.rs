@@ -50,7 +50,7 @@ pub(crate) struct Proposals<R> {
     /// first entry of a later term that is applied: until then, an entry that was overwritten here
     /// can still be committed from another replica's log.
     orphans: Vec<Proposal<R>>,
-    /// Since when there are orphans and no leader, as of the last tick.
+    /// Since when there are orphans, no leader and no message from another replica, as of the last tick.
     leaderless_since: Option<Time>,
 }
 
@@ -107,6 +107,11 @@ impl<R> Proposals<R> {
         self.orphans.extend(self.current.drain(..));
     }
 
+    /// Another replica has sent a message, so an election may still succeed.
+    pub fn note_contact(&mut self) {
+        self.leaderless_since = None;
+    }
+
     /// Whether an entry has waited so long for a majority that further writes would only pile up behind it.
     pub fn is_stalled(&self) -> bool {
         self.current.front().is_some_and(|proposal| proposal.is_overdue)
@@ -129,7 +134,9 @@ impl<R> Proposals<R> {
             proposal.is_overdue = true;
             turn.reply_all(proposal.replies.drain(..).flatten(), &Reply::Unknown);
         }
-        let is_expired = |it: &mut Proposal<R>| is_open(it) && (is_leaderless || is_late(it.at));
+        // A later term shows that an election is in progress, which slow disks can prolong.
+        let is_abandoned = |proposal: &Proposal<R>| is_leaderless && proposal.term == raft.term();
+        let is_expired = |it: &mut Proposal<R>| is_open(it) && (is_abandoned(it) || is_late(it.at));
         for proposal in self.orphans.extract_if(.., is_expired) {
             turn.reply_all(proposal.replies.into_iter().flatten(), &Reply::Unknown);
         }

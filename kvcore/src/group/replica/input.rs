@@ -100,6 +100,7 @@ impl<R> Replica<R> {
         if self.raft.is_leader() && self.raft.configuration().contains(ReplicaId(sender)) {
             self.raft.note_heard(ReplicaId(sender), turn);
         }
+        self.proposer.proposals.note_contact();
         self.reads.note_response(&message);
         let from_leader = matches!(
             message.get_msg_type(),

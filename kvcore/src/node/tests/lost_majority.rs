@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
+use raft::eraftpb::{Message, MessageType};
+
 use super::harness::Trio;
 use super::{PARTITION, group, put, write};
 use crate::event::{Event, Refusal, Reply};
 use crate::flow::Pressure;
+use crate::message::PeerMessage;
 
 fn settled() -> (Trio, usize, [usize; 2]) {
     let mut trio = Trio::found(0);
@@ -24,6 +27,29 @@ fn a_deposed_leader_reports_an_unknown_outcome_and_the_write_can_still_commit() 
     assert!(trio.now.since(began) < Duration::from_secs(3), "{:?}", trio.now.since(began));
     trio.start(followers[0]);
     trio.run_until("the commit", |trio| trio.value(leader, PARTITION, b"k"));
+}
+
+#[test]
+fn a_write_outlasts_a_slow_election() {
+    let (mut trio, leader, followers) = settled();
+    let [own, candidate] = [leader, followers[0]].map(|it| trio.summary(it, group()).unwrap());
+    followers.into_iter().for_each(|node| trio.stop(node));
+    let command = put("k", "v");
+    let request = trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
+    trio.run_until("the step-down", |trio| trio.leader(group()).is_none().then_some(()));
+    let mut message = Message {
+        from: candidate.replica.get(),
+        to: own.replica.get(),
+        term: own.term.get() + 1,
+        index: candidate.last.get(),
+        log_term: candidate.last_term.get(),
+        ..Message::default()
+    };
+    message.set_msg_type(MessageType::MsgRequestVote);
+    trio.deliver(leader, followers[0], PeerMessage::Raft { group: group(), message });
+    trio.run_for(2 * trio.settings.election_timeout);
+    assert_eq!(trio.answer(request), None);
+    assert_eq!(trio.run_until("the deadline", |trio| trio.answer(request)), Reply::Unknown);
 }
 
 #[test]
