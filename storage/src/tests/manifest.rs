@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use kvcore::Generation;
 use kvcore::storage::WriteOp;
+use rocksdb::WaitForCompactOptions;
 use tempfile::TempDir;
 
 use super::snapshots::{FRESH, build};
@@ -34,6 +35,8 @@ fn ingested_into(fixture: Fixture) -> (Fixture, TempDir) {
     let mut installer =
         SnapshotInstaller::begin(&fixture.database, manifest, PARTITION, FRESH).unwrap();
     (0..).zip(&chunks).for_each(|(number, chunk)| installer.add_chunk(number, chunk).unwrap());
+    // Dropping the snapshot starts a compaction. The later manifest must not name a file that was copied half written.
+    fixture.database.inner.db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
     let before = fixture.crash();
     installer.finish().unwrap();
     (fixture, before)
