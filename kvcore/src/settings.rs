@@ -169,11 +169,12 @@ impl Settings {
         self.election_timeout / u32::try_from(self.election_ticks).expect("a handful of ticks")
     }
 
-    /// How long writes wait for a transfer of leadership. It grows by more than a round trip on the links that a longer
-    /// election timeout is meant for.
+    /// How long writes wait for a transfer of leadership. A longer election timeout is meant for slow disks and links,
+    /// and the target needs two syncs: for the log, and for its vote. If writes resume before its vote request arrives,
+    /// it loses the election, and the partition has no leader for a whole election timeout.
     #[must_use]
     pub fn transfer_timeout(&self) -> Duration {
-        self.transfer_patience + self.election_timeout.saturating_sub(ELECTION_TIMEOUT) / 4
+        self.transfer_patience + self.election_timeout.saturating_sub(ELECTION_TIMEOUT) / 2
     }
 
     /// The refusal to vote that every follower promises, whatever its view.
