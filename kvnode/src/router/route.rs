@@ -29,6 +29,11 @@ pub(super) const ATTEMPT: Duration = Duration::from_secs(1);
 /// The longest that a request waits which can be repeated, before it is.
 const ATTEMPT_LONGEST: Duration = Duration::from_secs(8);
 
+/// While replicas answer that they do not lead, a node that seems to hang is asked only if it is named as the leader:
+/// a write that is sent there times out with an unknown outcome. After this time, the replicas may be the ones that are
+/// cut off. Scaled.
+const LEADER_CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// What an attempt that served nothing leaves to do.
 enum Next {
     /// The request was not applied: ask this node, or else another one.
@@ -66,6 +71,7 @@ impl Router {
         let mut unreadable = None;
         let mut attempt = self.node.view().scaled(ATTEMPT);
         let mut was_late = false;
+        let mut leader_change_deadline = None;
         let expected = self.known_leader(group);
         let tracked = group.partition().filter(|_| !direct && request.needs_leader());
         // Lets the request wait for an unavailable partition.
@@ -80,7 +86,12 @@ impl Router {
             let view = self.view().ok_or(RequestError::NotInitialised)?;
             let here = self.node.id();
             let to = if direct { Some(here) } else { self.choose(&view, group, named, &asked) };
-            let Some(to) = to else {
+            let is_risky_guess = |to: &NodeId| {
+                leader_change_deadline.is_some_and(|until| Instant::now() < until)
+                    && !self.is_well(&view, *to)
+                    && ![named, self.known_leader(group)].contains(&Some(*to))
+            };
+            let Some(to) = to.filter(|to| !is_risky_guess(to)) else {
                 // Everybody was asked: an election is under way, or nobody can be reached.
                 if Instant::now() + pause >= deadline {
                     return Err(unreadable.unwrap_or_else(|| no_leader(group)));
@@ -118,6 +129,10 @@ impl Router {
                 Ok(_) => self.silent.remove(to),
                 Err(CallError::Lost | CallError::Deadline) => self.silent.add(to),
                 Err(CallError::NotSent(_)) => {}
+            }
+            if let Ok(Err(PeerRefusal::NotLeader { .. })) = answer {
+                let timeout = self.node.view().scaled(LEADER_CHANGE_TIMEOUT);
+                leader_change_deadline.get_or_insert(Instant::now() + timeout);
             }
             let next = match answer {
                 // That node is about to let another one lead.
@@ -168,11 +183,13 @@ impl Router {
         let candidates = named.into_iter().chain(self.known_leader(group)).chain(owners);
         let mut candidates = candidates.filter(|node| !asked.contains(node));
         let first = candidates.next()?;
-        let is_well = |node: &NodeId| {
-            let is_up = view.node(*node).is_none_or(|record| record.health == Health::Up);
-            is_up && !self.silent.contains(*node)
-        };
+        let is_well = |node: &NodeId| self.is_well(view, *node);
         if is_well(&first) { Some(first) } else { candidates.find(is_well).or(Some(first)) }
+    }
+
+    fn is_well(&self, view: &View, node: NodeId) -> bool {
+        let is_up = view.node(node).is_none_or(|record| record.health == Health::Up);
+        is_up && !self.silent.contains(node)
     }
 
     /// Remembers who leads a group of which no replica is here to know it.
