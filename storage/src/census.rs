@@ -97,7 +97,23 @@ impl Database {
     /// Bytes that one installation of a partition takes in table and blob files, roughly. May wait for the disk.
     #[must_use]
     pub fn bytes_on_disk(&self, partition: PartitionId, generation: Generation) -> u64 {
-        let tables = self.table_bytes(Family::Data, &keys::data_range(partition, generation));
+        self.range_bytes_on_disk(&keys::data_range(partition, generation))
+    }
+
+    /// The same for all installations of a partition.
+    #[must_use]
+    pub fn partition_bytes_on_disk(&self, partition: PartitionId) -> u64 {
+        self.range_bytes_on_disk(&keys::partitions_range(partition, partition))
+    }
+
+    /// Bytes of all data in table and blob files, without the garbage that is known.
+    #[must_use]
+    pub fn data_bytes_on_disk(&self) -> u64 {
+        self.all_table_bytes(Family::Data) + self.blob_bytes().live()
+    }
+
+    fn range_bytes_on_disk(&self, range: &KeyRange) -> u64 {
+        let tables = self.table_bytes(Family::Data, range);
         tables + scale(self.blob_bytes().live(), tables, self.all_table_bytes(Family::Data))
     }
 

@@ -58,6 +58,7 @@ pub use identity::{AcceptError, FORMAT_FILE, Identity, lock_directory};
 pub use notes::Note;
 pub use options::StorageSettings;
 pub use page::{Page, PageRecord, PageRequest};
+pub use pressure::WriteMeter;
 pub use read_point::ReadPoint;
 pub use stopped::{StoppedCluster, StoppedStore, with_original_paths};
 pub use store::StoreHandle;

@@ -1,5 +1,7 @@
 //! How close RocksDB is to stalling writes. The core slows and rejects writes by it, see [`kvcore::flow`].
 
+use std::time::{Duration, Instant};
+
 use kvcore::flow::{Limit, Pressure};
 
 use super::database::Database;
@@ -13,6 +15,28 @@ const BACKLOG_BYTES: (u64, u64) = (48 << 20, 128 << 20);
 const PENDING_BYTES_MIN: u64 = 4 << 30;
 /// Blob garbage that slows no writes on any disk, beside a tenth of the data.
 const GARBAGE_BYTES_MIN: u64 = 64 << 20;
+/// Writes are heavy if this many bytes arrive between two samples, and count as heavy for this long afterwards.
+const HEAVY_BYTES: u64 = 256 << 10;
+const HEAVY_FOR: Duration = Duration::from_secs(5);
+
+/// Detects writes that can fill a disk faster than compactions free it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct WriteMeter {
+    written_bytes: u64,
+    heavy_until: Option<Instant>,
+}
+
+impl WriteMeter {
+    /// Takes a sample, about ten times a second. Returns whether writes are heavy.
+    pub fn sample(&mut self, database: &Database, now: Instant) -> bool {
+        let written = database.written().bytes;
+        let grown = written - std::mem::replace(&mut self.written_bytes, written);
+        if grown >= HEAVY_BYTES {
+            self.heavy_until = Some(now + HEAVY_FOR);
+        }
+        self.heavy_until.is_some_and(|until| now < until)
+    }
+}
 
 impl Database {
     /// The limit that the store is closest to. Cheap enough for several times a second.
@@ -66,5 +90,26 @@ impl Database {
                 .clamp(PENDING_BYTES_MIN, PENDING_COMPACTION_SLOWDOWN / 2),
         };
         Pressure::of(Limit::PendingCompaction, debt, limit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::support::{Fixture, record, varied_bytes};
+
+    #[test]
+    fn writes_count_as_heavy_through_a_short_pause() {
+        let mut fixture = Fixture::with_replica(1);
+        let database = fixture.database.clone();
+        let (mut meter, start) = (WriteMeter::default(), Instant::now());
+        let mut write = |bytes, now| {
+            fixture.put(1, b"key", record(1, &varied_bytes(1, bytes)));
+            meter.sample(&database, now)
+        };
+        assert!(!write(200 << 10, start) && !write(200 << 10, start));
+        assert!(write(300 << 10, start));
+        assert!(write(100, start + HEAVY_FOR / 2));
+        assert!(!write(100, start + HEAVY_FOR));
     }
 }

@@ -4,6 +4,7 @@
 mod disk;
 mod lost_majority;
 mod memory;
+mod paused;
 
 use std::time::Duration;
 

@@ -9,10 +9,17 @@ use std::collections::BTreeMap;
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
+use super::{Limit, Pressure};
+
 /// The budget is this part of the free space above the reserve. Compactions need the rest.
 const SPARE_ONE_IN: u64 = 2;
 /// Replicas that catch up may use this part of the reserve, so that a node with a full disk can still be drained.
 const RESERVE_ONE_IN: u64 = 8;
+/// Heavy writes are slowed until the free space would last this many seconds. A write takes several times its size
+/// until it is flushed and compacted, and several leaders write to one disk.
+const SPARE_SECONDS: u64 = 2;
+/// They always get this many bytes per second, so that a disk that is really full says so soon.
+const WRITE_RATE_MIN: u64 = 9 << 20;
 /// A rise of so many thousandths is reported without waiting for the next heartbeat.
 const URGENT_STEP: u16 = 50;
 
@@ -79,6 +86,19 @@ impl DiskHeadroom {
     #[must_use]
     pub fn log_budget(self) -> u64 {
         (self.spare_bytes / SPARE_ONE_IN).max(self.reserve_bytes / RESERVE_ONE_IN)
+    }
+
+    /// Whether the memtables should be flushed early, to free the WAL before writes reach the reserve.
+    #[must_use]
+    pub fn is_scarce(self) -> bool {
+        self.spare_bytes <= self.reserve_bytes / 2
+    }
+
+    /// The pressure that lets compactions keep up with heavy writes in this space.
+    #[must_use]
+    pub fn write_pressure(self) -> Pressure {
+        let rate = (self.spare_bytes / SPARE_SECONDS).max(WRITE_RATE_MIN);
+        Pressure::for_rate(Limit::PendingCompaction, rate)
     }
 
     /// The overwritten bytes that a snapshot may keep on disk while no transfer reads it.
@@ -150,6 +170,8 @@ impl LogSpace {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::flow::Flow;
+    use crate::time::Time;
 
     const MIB: u64 = 1 << 20;
 
@@ -167,6 +189,19 @@ mod tests {
         assert_eq!(kept(2000, 510), [Claim::Lagging, Claim::Transfer]);
         assert_eq!(kept(2000, 710), [Claim::Transfer]);
         assert_eq!(kept(2000, 1010), []);
+    }
+
+    #[test]
+    fn heavy_writes_slow_down_with_the_free_space_and_never_stop() {
+        let mib_per_second = |spare_bytes| {
+            let headroom = DiskHeadroom { spare_bytes, reserve_bytes: 512 * MIB };
+            let flow = Flow::default();
+            let admit = || flow.admit(headroom.write_pressure(), 1 << 20, Time::ZERO).unwrap();
+            let (first, second) = (admit(), admit());
+            (second > first).then(|| second.since(first).as_secs_f64().recip().round() as u64)
+        };
+        let rates = [u64::MAX, 150 * MIB, 128 * MIB, 32 * MIB, 18 * MIB, 0].map(mib_per_second);
+        assert_eq!(rates, [None, None, Some(64), Some(16), Some(9), Some(9)]);
     }
 
     #[test]

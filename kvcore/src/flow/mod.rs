@@ -119,6 +119,17 @@ impl Pressure {
         Self { per_mille: u16::try_from(per_mille).unwrap_or(u16::MAX), limit }
     }
 
+    /// The pressure under which a node admits about so many bytes per second. It moves in steps, because each change is
+    /// sent to all nodes.
+    #[must_use]
+    pub fn for_rate(limit: Limit, bytes_per_second: u64) -> Self {
+        const STEP: u16 = 25;
+        let span = u64::from(REJECT - SLOW);
+        let left = (bytes_per_second.saturating_mul(span * span) / RATE_MAX).isqrt();
+        let left = u16::try_from(left).unwrap_or(u16::MAX) / STEP * STEP;
+        Self { per_mille: REJECT.saturating_sub(left), limit }.if_felt()
+    }
+
     /// The same, but none at all where it has no effect: those changes are nobody's concern.
     #[must_use]
     pub fn if_felt(self) -> Self {

@@ -3,7 +3,7 @@
 //! Two limits apply. One is the partition's own. The other follows the disks of the nodes that store the log
 //! ([`crate::flow::log_space`]).
 
-use raft::Progress;
+use raft::{Progress, ProgressState};
 
 use super::raft_group::RaftGroup;
 use super::snapshot::Transfers;
@@ -15,7 +15,7 @@ use crate::message::DiskRoom;
 /// How many times more log is kept while a member is in maintenance.
 const MAINTENANCE_LOG_FACTOR: u64 = 8;
 
-/// A replica that responds may always lack this many full messages, which are in flight to it.
+/// The log is always kept for this many full messages that are in flight, or that follow a running transfer.
 const MESSAGES_BEHIND_MIN: u64 = 4;
 
 /// The last entry that need not be kept.
@@ -60,6 +60,11 @@ fn kept_after<R>(
         let is_kept = !is_cut_off && lacked <= retained.min(disks_allow(Claim::Absent));
         return is_kept.then_some(LogIndex(progress.matched));
     }
+    // The memory pools bound what is in flight for the whole node, so the disks' budget need not.
+    let is_all_sent = progress.state == ProgressState::Replicate && progress.next_idx > last;
+    if is_all_sent && lacked <= retained.min(in_flight_bytes_max(turn)) {
+        return Some(LogIndex(progress.matched));
+    }
     // The log is kept even for a follower that needs a snapshot. Otherwise the snapshot would be outdated before it
     // is offered. One entry can exceed the partition's limit, and a follower that drops it must get it again.
     let in_flight = MESSAGES_BEHIND_MIN * log.large_entry_bytes();
@@ -86,10 +91,15 @@ fn bytes_allowed_by_disks<R>(
         false => space.of(member.node).filter(|_| raft.is_heard(member.replica, turn.now)),
     });
     let allowed = pressures.map(|it| it.bytes_allowed(claim)).min().unwrap_or(u64::MAX);
+    // A minimum applies to each partition. Only a few transfers run at a time, but a node can lag in all partitions.
     allowed.max(match claim {
-        Claim::Absent => turn.settings.short_log_bytes(),
-        Claim::Lagging | Claim::Transfer => MESSAGES_BEHIND_MIN * turn.settings.append_bytes_max,
+        Claim::Absent | Claim::Lagging => turn.settings.short_log_bytes(),
+        Claim::Transfer => in_flight_bytes_max(turn),
     })
+}
+
+fn in_flight_bytes_max<R>(turn: &Turn<'_, R>) -> u64 {
+    MESSAGES_BEHIND_MIN * turn.settings.append_bytes_max
 }
 
 /// The partition's own limit. A node in maintenance is about to return, so it gets more, as long as every member's disk

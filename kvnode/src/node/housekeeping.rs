@@ -9,7 +9,7 @@ use kvcore::flow::log_space::DiskHeadroom;
 use kvcore::message::DiskRoom;
 use metrics::{counter, gauge};
 use storage::snapshot::Snapshots;
-use storage::{Database, DiskGuard};
+use storage::{Database, DiskGuard, WriteMeter};
 use tokio::sync::watch;
 
 use crate::core_handle::{Activity, CoreHandle};
@@ -56,7 +56,7 @@ pub(super) async fn watch_disk(
             if database.is_short_of_space() {
                 drop_idle_snapshots(&offers, room, headroom);
             }
-            if room != DiskRoom::Enough {
+            if headroom.is_scarce() {
                 database.free_log_files(disk.reserve() / 8, disk.space()?.available);
             }
             Ok::<_, std::io::Error>((room, headroom))
@@ -114,11 +114,19 @@ pub(super) async fn watch_pressure(
     mut synced: watch::Receiver<()>,
 ) {
     let mut told = Pressure::default();
+    let mut writes = WriteMeter::default();
     loop {
-        let database = database.clone();
+        let is_heavy = writes.sample(&database, Instant::now());
+        let (database, disk) = (database.clone(), Arc::clone(&disk));
         let may_wait = told == Pressure::default() && disk.room() == DiskRoom::Enough;
         let rate = core.pacer().share().filter(|_| may_wait);
-        let look = move || (database.pressure().if_felt(), database.pace_reclaiming(rate));
+        let look = move || {
+            // `watch_disk` reports errors.
+            let headroom = is_heavy.then(|| disk.headroom(database.unflushed_bytes()).ok());
+            let of_disk = headroom.flatten().map(DiskHeadroom::write_pressure);
+            let pressure = database.pressure().if_felt().max(of_disk.unwrap_or_default());
+            (pressure, database.pace_reclaiming(rate))
+        };
         let Ok((pressure, paced)) = tokio::task::spawn_blocking(look).await else { return };
         if paced > 0 {
             // The store has done the waiting.

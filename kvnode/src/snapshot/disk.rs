@@ -6,13 +6,24 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
+use placement::PartitionId;
 use storage::{Database, DiskGuard};
+
+use super::receive::CopyError;
+use crate::runtime::threads::Threads;
 
 /// Transfers always leave one part in so many of the reserve on top of it, for what is written meanwhile.
 const MARGIN_SHARE: u64 = 16;
+/// While space is being reclaimed, a new transfer leaves this part of the data's size for compactions, up to the size of
+/// the reserve. A disk of the recommended size has twice as much.
+const COMPACTION_SHARE: u64 = 4;
 /// No disk is larger. It keeps the sum of the claims from overflowing, whatever size a peer announces.
 const CLAIM_BYTES_MAX: u64 = 1 << 50;
+/// How long a transfer waits for disk space that is being reclaimed. After that, the leader retries it.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
+const SPACE_POLL: Duration = Duration::from_millis(200);
 
 /// The disk space that the running transfers still need. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -47,9 +58,49 @@ impl DiskClaims {
     pub fn claim(&self) -> Claim {
         Claim { claims: self.clone(), bytes: 0 }
     }
+
+    /// Waits until a snapshot of so many uncompressed bytes may start. It is expected to take as much space as the old
+    /// data of its partition. Waiting now is cheap: once a transfer runs, its source keeps old values and log for it.
+    pub async fn admit(
+        &self,
+        partition: PartitionId,
+        bytes: u64,
+        threads: &Threads,
+    ) -> Result<Claim, CopyError> {
+        let chunk = bytes.min(self.database.settings().snapshot_chunk_bytes as u64);
+        let database = self.database.clone();
+        let old = threads.run(move || database.partition_bytes_on_disk(partition)).await?;
+        let expected = old.clamp(chunk, bytes);
+        match self.claim().wait_for(expected, threads).await {
+            // The new data may compress better. Its first chunk shows that.
+            Err(CopyError::DiskFull) if expected > chunk => {
+                self.claim().wait_for(chunk, threads).await
+            }
+            outcome => outcome,
+        }
+    }
 }
 
 impl Claim {
+    /// Changes the claim, and waits for that as long as space is coming back.
+    pub async fn wait_for(mut self, bytes: u64, threads: &Threads) -> Result<Self, CopyError> {
+        let deadline = Instant::now() + SPACE_TIMEOUT;
+        loop {
+            let may_wait = Instant::now() < deadline;
+            let resize = move || {
+                let fit = self.resize(bytes, may_wait);
+                (self, fit)
+            };
+            let fit;
+            (self, fit) = threads.run(resize).await?;
+            match fit.map_err(CopyError::DiskUnknown)? {
+                Fit::Now => return Ok(self),
+                Fit::Later => tokio::time::sleep(SPACE_POLL).await,
+                Fit::No => return Err(CopyError::DiskFull),
+            }
+        }
+    }
+
     /// Changes the claim, or releases it if it does not fit. Queries the file system, and may flush the memtables.
     pub fn resize(&mut self, bytes: u64, may_wait: bool) -> io::Result<Fit> {
         let DiskClaims { database, disk, total } = &self.claims;
@@ -64,7 +115,10 @@ impl Claim {
         let needed = match (bytes > before, is_reclaiming && is_new) {
             (false, _) => margin,
             (true, false) => margin + others + bytes,
-            (true, true) => disk.reserve().saturating_add(margin + others + bytes),
+            (true, true) => {
+                let compactions = database.data_bytes_on_disk() / COMPACTION_SHARE;
+                compactions.min(disk.reserve()) + margin + others + bytes
+            }
         };
         if disk.has_room_for(needed)? {
             return Ok(Fit::Now);

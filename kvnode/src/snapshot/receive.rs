@@ -27,7 +27,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-use super::disk::{Claim, DiskClaims, Fit, disk_bytes_left};
+use super::disk::{DiskClaims, disk_bytes_left};
 use super::limits::{Slots, of_voters};
 use super::memory::ChunkMemory;
 use super::stalled::StalledSources;
@@ -48,8 +48,6 @@ const CHUNK_BYTES_MIN: usize = 64 << 10;
 const CHUNK_BYTES_MAX: usize = 32 << 20;
 /// An attempt ends if a chunk takes longer. Time in which this node or the source waits for its budget does not count.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a transfer waits for disk space that is being reclaimed. After that, the leader retries it.
-const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A source that refuses connections for this long is gone, not restarting: another one takes over.
 const AWAY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pauses between attempts to get one chunk.
@@ -132,7 +130,7 @@ struct Forecast {
 
 /// Why an attempt was given up.
 #[derive(Debug, Error)]
-enum CopyError {
+pub(super) enum CopyError {
     #[error("the snapshot is no longer available on the source node")]
     Gone,
     #[error("no chunk received for {} s; last attempt: {last}", CHUNK_TIMEOUT.as_secs())]
@@ -280,8 +278,7 @@ impl Copier {
             budget: budget.clone(),
             is_probe: probe.is_some(),
         };
-        // Before anything is written.
-        let mut claim = self.wait_for_space(self.claims.claim(), bytes.min(full_chunk)).await?;
+        let mut claim = self.claims.admit(partition, bytes, &self.parts.threads).await?;
         let database = self.parts.database.clone();
         let begin = move || SnapshotInstaller::begin(&database, manifest, partition, generation);
         let mut installer = self.parts.threads.run(begin).await??;
@@ -295,7 +292,7 @@ impl Copier {
             let next = installer.resume_point();
             if next > 0 {
                 let left = disk_bytes_left(bytes, installer.bytes(), installer.bytes_on_disk());
-                claim = self.wait_for_space(claim, left).await?;
+                claim = claim.wait_for(left, &self.parts.threads).await?;
             }
             installer = Box::pin(self.round(&copy, installer, &mut forecast)).await?;
             if installer.resume_point() == next {
@@ -307,25 +304,6 @@ impl Copier {
         self.parts.threads.run(move || installer.finish()).await??;
         tracing::debug!(%partition, %from, bytes, "copied");
         Ok(())
-    }
-
-    /// Changes a transfer's claim on the disk, and waits for that as long as space is coming back.
-    async fn wait_for_space(&self, mut claim: Claim, bytes: u64) -> Result<Claim, CopyError> {
-        let deadline = Instant::now() + SPACE_TIMEOUT;
-        loop {
-            let may_wait = Instant::now() < deadline;
-            let resize = move || {
-                let fit = claim.resize(bytes, may_wait);
-                (claim, fit)
-            };
-            let fit;
-            (claim, fit) = self.parts.threads.run(resize).await?;
-            match fit.map_err(CopyError::DiskUnknown)? {
-                Fit::Now => return Ok(claim),
-                Fit::Later => tokio::time::sleep(RETRY_PAUSE).await,
-                Fit::No => return Err(CopyError::DiskFull),
-            }
-        }
     }
 
     /// Reserves memory, and installs chunks until [`ROUND`] has passed, a chunk outgrows the forecast, or the source is

@@ -9,7 +9,6 @@ use kvcore::message::DiskRoom;
 use super::Written;
 use crate::database::Database;
 use crate::guard::DiskGuard;
-use crate::keys::Family;
 
 /// The rate of writes is measured over this time.
 const PERIOD: Duration = Duration::from_secs(5);
@@ -69,7 +68,7 @@ impl Database {
         let available = disk.space()?.available;
         let headroom =
             available.saturating_sub(disk.reserve().saturating_add(self.unflushed_bytes()));
-        let data = self.all_table_bytes(Family::Data) + self.blob_bytes().live();
+        let data = self.data_bytes_on_disk();
         // A disk of the recommended size has a headroom of half the data.
         let is_short = disk.room() != DiskRoom::Enough || headroom < data / 3 + disk.reserve() / 2;
         self.inner.compactions.is_short.store(is_short, Ordering::Relaxed);

@@ -16,6 +16,7 @@ use super::{AWAY, CATCH_UP_DEADLINE, MIB, OTHERS, VALUE_BYTES, return_with_all_d
 
 /// `docs/sizing.md` asks for 140 MiB: 12 for the data, 64 for the WAL and 64 for the reserve.
 const DISK_BYTES: u64 = 256 * MIB;
+pub(super) const RESERVE_BYTES: u64 = 64 * MIB;
 const ARGUMENTS: [&str; 4] = ["--memory-bytes", "128MiB", "--disk-reserve-bytes", "64MiB"];
 /// Enough that `log_retain_bytes_max`, the limit for each partition, does not protect the disk.
 const PARTITIONS: u32 = 32;
@@ -88,7 +89,7 @@ async fn a_returning_node_replaces_all_its_data_by_snapshots_on_a_disk_of_the_re
     const DATA_BYTES: u64 = 96 * MIB;
     let mut disks = [2 * DISK_BYTES; 3];
     // As in `docs/sizing.md`: 1.5 times the data, the WAL and the reserve.
-    disks[AWAY] = DATA_BYTES / 2 * 3 + 24 * MIB + 64 * MIB;
+    disks[AWAY] = DATA_BYTES / 2 * 3 + 24 * MIB + RESERVE_BYTES;
     let arguments = ["--wal-bytes-max=24MiB", "--log-retain-bytes-max=256KiB"];
     let Some((_volumes, cluster)) = Box::pin(start_on_disks(disks, &arguments)).await? else {
         return Ok(());
@@ -109,8 +110,34 @@ async fn a_returning_node_replaces_all_its_data_by_snapshots_on_a_disk_of_the_re
     cluster.finish()
 }
 
+/// The returning node lags in every partition, and the data leaves little space for its log.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn overwrites_continue_while_a_node_returns_to_disks_of_the_recommended_size()
+-> anyhow::Result<()> {
+    const DATA_BYTES: u64 = 100 * MIB;
+    const ROUNDS_DURING_RETURN: usize = 3;
+    let disks = [DATA_BYTES / 2 * 3 + 64 * MIB + RESERVE_BYTES; 3];
+    let Some((_volumes, cluster)) = Box::pin(start_on_disks(disks, &[])).await? else {
+        return Ok(());
+    };
+    let bulk = Bulk::uniform(usize::try_from(DATA_BYTES)? / VALUE_BYTES, VALUE_BYTES);
+    write_round(&cluster, &bulk).await?;
+    Commits::read(&cluster).await?.wait_applied(&cluster, AWAY, 0, CATCH_UP_DEADLINE).await?;
+    cluster.node(AWAY).kill()?;
+    write_round(&cluster, &bulk).await?;
+
+    cluster.node(AWAY).start()?;
+    for _ in 0..ROUNDS_DURING_RETURN {
+        write_round(&cluster, &bulk).await?;
+    }
+    Commits::read(&cluster).await?.wait_applied(&cluster, AWAY, 0, CATCH_UP_DEADLINE).await?;
+    cluster.wait_node_ready(AWAY).await?;
+    bulk.verify(&cluster, AWAY, 1).await?;
+    cluster.finish()
+}
+
 /// Three nodes with a small disk each.
-async fn start_on_small_disks() -> anyhow::Result<Option<(Vec<Volume>, Cluster)>> {
+pub(super) async fn start_on_small_disks() -> anyhow::Result<Option<(Vec<Volume>, Cluster)>> {
     Box::pin(start_on_disks([DISK_BYTES; 3], &[])).await
 }
 

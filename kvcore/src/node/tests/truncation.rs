@@ -9,6 +9,7 @@ use crate::event::{Event, Reply};
 use crate::flow::log_space::DiskHeadroom;
 use crate::ids::GroupId;
 use crate::level::Level;
+use crate::message::DiskRoom;
 use crate::settings::Settings;
 
 #[test]
@@ -69,6 +70,23 @@ fn the_log_for_an_absent_replica_follows_the_smallest_disk_that_stores_it() {
     assert!(log_after_an_outage(Level::NEWEST, |_, _| None) > 4 << 20);
     assert!(log_after_an_outage(Level::NEWEST, |leader, _| Some(leader)) < 1 << 20);
     assert!(log_after_an_outage(Level::NEWEST, |_, follower| Some(follower)) < 1 << 20);
+}
+
+#[test]
+fn the_log_for_a_replica_that_responds_but_takes_no_entries_follows_the_disk_too() {
+    let mut trio = Trio::found_at(Level::NEWEST, 0);
+    trio.run_for(Duration::from_secs(5));
+    let leader = trio.leader(group()).expect("there was time for an election");
+    let headroom = DiskHeadroom { spare_bytes: 2 << 20, reserve_bytes: 0 };
+    trio.tell(leader, Event::DiskHeadroom(headroom));
+    trio.tell((leader + 1) % 3, Event::DiskRoom(DiskRoom::Full));
+    trio.run_for(Duration::from_secs(2));
+    let mut longest = 0;
+    for _ in 0..64 {
+        assert!(matches!(write(&mut trio, leader, "k", &"x".repeat(64 << 10)), Reply::Written(_)));
+        longest = longest.max(trio.log_disk_bytes(leader));
+    }
+    assert!(((256 << 10)..(3 << 19)).contains(&longest), "the log grew to {longest} bytes");
 }
 
 #[test]
