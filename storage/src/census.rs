@@ -100,7 +100,7 @@ impl Database {
         self.range_bytes_on_disk(&keys::data_range(partition, generation))
     }
 
-    /// The same for all installations of a partition.
+    /// Bytes that all installations of a partition take in table and blob files, roughly. May wait for the disk.
     #[must_use]
     pub fn partition_bytes_on_disk(&self, partition: PartitionId) -> u64 {
         self.range_bytes_on_disk(&keys::partitions_range(partition, partition))

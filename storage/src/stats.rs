@@ -73,10 +73,25 @@ impl Database {
         }
     }
 
+    /// Starts to flush more than `unflushed_max` bytes, unless a flush is in progress. Returns immediately.
+    pub fn flush_early(&self, unflushed_max: u64) {
+        let is_flushing = |family| self.property(family, "rocksdb.num-immutable-mem-table") > 0;
+        if self.unflushed_bytes() <= unflushed_max || Family::ALL.into_iter().any(is_flushing) {
+            return;
+        }
+        let mut options = FlushOptions::default();
+        options.set_wait(false);
+        self.flush_with(&Family::ALL, &options);
+    }
+
     /// Flushes the memtables of column families and waits for that.
     pub(super) fn flush(&self, families: &[Family]) {
+        self.flush_with(families, &FlushOptions::default());
+    }
+
+    fn flush_with(&self, families: &[Family], options: &FlushOptions) {
         let families: Vec<_> = families.iter().map(|family| self.family(*family)).collect();
-        if let Err(error) = self.inner.db.flush_cfs_opt(&families, &FlushOptions::default()) {
+        if let Err(error) = self.inner.db.flush_cfs_opt(&families, options) {
             tracing::debug!(%error, "cannot flush the memtables");
         }
     }

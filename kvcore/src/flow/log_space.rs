@@ -18,7 +18,7 @@ const RESERVE_ONE_IN: u64 = 8;
 /// Heavy writes are slowed until the free space would last this many seconds. A write takes several times its size
 /// until it is flushed and compacted, and several leaders write to one disk.
 const SPARE_SECONDS: u64 = 2;
-/// They always get this many bytes per second, so that a disk that is really full says so soon.
+/// The minimum write rate, so that a disk that is really filling up returns 507 promptly.
 const WRITE_RATE_MIN: u64 = 9 << 20;
 /// A rise of so many thousandths is reported without waiting for the next heartbeat.
 const URGENT_STEP: u16 = 50;

@@ -119,8 +119,8 @@ impl Pressure {
         Self { per_mille: u16::try_from(per_mille).unwrap_or(u16::MAX), limit }
     }
 
-    /// The pressure under which a node admits about so many bytes per second. It moves in steps, because each change is
-    /// sent to all nodes.
+    /// The pressure under which a node admits at most `bytes_per_second`. The result is rounded, because each change of
+    /// pressure is sent to all nodes.
     #[must_use]
     pub fn for_rate(limit: Limit, bytes_per_second: u64) -> Self {
         const STEP: u16 = 25;

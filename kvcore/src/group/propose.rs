@@ -28,12 +28,14 @@ pub(crate) struct Proposer<R> {
     /// A truncation is on its way, through this index. Forgotten whenever a command of the node's
     /// own is dropped, so that it is proposed again.
     truncating: Option<LogIndex>,
+    graces: truncation::GracePeriods,
 }
 
 impl<R> Default for Proposer<R> {
     fn default() -> Self {
         let waiting = Waiting { commands: VecDeque::new(), not_before: Time::ZERO };
-        Self { waiting, proposals: Proposals::default(), truncating: None }
+        let (proposals, graces) = Default::default();
+        Self { waiting, proposals, truncating: None, graces }
     }
 }
 
@@ -277,13 +279,14 @@ impl<R> Proposer<R> {
         bytes_min: u64,
         turn: &mut Turn<'_, R>,
     ) {
-        if !raft.is_leader()
-            || raft.log().progress.log_bytes < bytes_min
-            || self.truncating.is_some_and(|through| through > raft.log().record.truncated.index)
-        {
+        if !raft.is_leader() || raft.log().progress.log_bytes < bytes_min {
+            self.graces.clear();
             return;
         }
-        let through = truncation::through(raft, transfers, turn);
+        if self.truncating.is_some_and(|through| through > raft.log().record.truncated.index) {
+            return;
+        }
+        let through = truncation::through(raft, transfers, &mut self.graces, turn);
         if through <= raft.log().record.truncated.index {
             return;
         }

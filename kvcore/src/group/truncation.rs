@@ -3,6 +3,9 @@
 //! Two limits apply. One is the partition's own. The other follows the disks of the nodes that store the log
 //! ([`crate::flow::log_space`]).
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
 use raft::{Progress, ProgressState};
 
 use super::raft_group::RaftGroup;
@@ -11,6 +14,7 @@ use super::turn::Turn;
 use crate::flow::log_space::Claim;
 use crate::ids::{LogIndex, ReplicaId};
 use crate::message::DiskRoom;
+use crate::time::Time;
 
 /// How many times more log is kept while a member is in maintenance.
 const MAINTENANCE_LOG_FACTOR: u64 = 8;
@@ -18,16 +22,32 @@ const MAINTENANCE_LOG_FACTOR: u64 = 8;
 /// The log is always kept for this many full messages that are in flight, or that follow a running transfer.
 const MESSAGES_BEHIND_MIN: u64 = 4;
 
+/// Time for a follower to get a dropped append again, even if the disks have no space for its log. Scaled.
+const GRACE_PERIOD: Duration = Duration::from_millis(500);
+
+/// When the grace period began, for each follower that lacks more log than the disks allow.
+pub(super) type GracePeriods = BTreeMap<ReplicaId, Time>;
+
 /// The last entry that need not be kept.
 pub(super) fn through<R>(
     raft: &RaftGroup,
     transfers: &mut Transfers,
+    graces: &mut GracePeriods,
     turn: &Turn<'_, R>,
 ) -> LogIndex {
     let log = raft.log();
     let followers = raft.raw.raft.prs().iter().filter(|(id, _)| **id != raft.id.get());
     let behind = followers.filter(|(_, it)| it.matched < log.progress.applied.index.get());
-    let needed = behind.filter_map(|(id, it)| kept_after(raft, ReplicaId(*id), it, turn));
+    let earlier = std::mem::take(graces);
+    let needed = behind.filter_map(|(id, progress)| {
+        let id = ReplicaId(*id);
+        let has_grace = || {
+            let since = earlier.get(&id).copied().unwrap_or(turn.now);
+            graces.insert(id, since);
+            turn.now.since(since) < turn.settings.scaled(GRACE_PERIOD)
+        };
+        kept_after(raft, id, progress, has_grace, turn)
+    });
     let disks_allow = |replica, is_running| {
         let claim = match (raft.is_heard(replica, turn.now), is_running) {
             (false, _) => Claim::Absent,
@@ -45,6 +65,7 @@ fn kept_after<R>(
     raft: &RaftGroup,
     follower: ReplicaId,
     progress: &Progress,
+    has_grace: impl FnOnce() -> bool,
     turn: &Turn<'_, R>,
 ) -> Option<LogIndex> {
     let log = raft.log();
@@ -53,23 +74,21 @@ fn kept_after<R>(
     let lacked = bytes / entries.max(1) * (last - progress.matched.max(truncated));
     let retained = retained_bytes_max(raft, turn);
     let disks_allow = |claim| bytes_allowed_by_disks(raft, follower, claim, turn);
+    // A new leader knows only that the follower has nothing from `next_idx` on.
+    let is_cut_off = progress.next_idx <= truncated || (1..truncated).contains(&progress.matched);
     if !raft.is_heard(follower, turn.now) {
-        // A new leader knows only that the follower has nothing from `next_idx` on.
-        let is_cut_off =
-            progress.next_idx <= truncated || (1..truncated).contains(&progress.matched);
         let is_kept = !is_cut_off && lacked <= retained.min(disks_allow(Claim::Absent));
         return is_kept.then_some(LogIndex(progress.matched));
-    }
-    // The memory pools bound what is in flight for the whole node, so the disks' budget need not.
-    let is_all_sent = progress.state == ProgressState::Replicate && progress.next_idx > last;
-    if is_all_sent && lacked <= retained.min(in_flight_bytes_max(turn)) {
-        return Some(LogIndex(progress.matched));
     }
     // The log is kept even for a follower that needs a snapshot. Otherwise the snapshot would be outdated before it
     // is offered. One entry can exceed the partition's limit, and a follower that drops it must get it again.
     let in_flight = MESSAGES_BEHIND_MIN * log.large_entry_bytes();
-    let allowed = retained.max(in_flight).min(disks_allow(Claim::Lagging));
-    if lacked <= allowed {
+    let own_limit = retained.max(in_flight);
+    let allowed = own_limit.min(disks_allow(Claim::Lagging));
+    // A healthy follower must not need a snapshot. The memory pools bound the entries in flight for the whole node.
+    let is_close = !is_cut_off && lacked <= own_limit.min(in_flight_bytes_max(turn));
+    let is_all_sent = progress.state == ProgressState::Replicate && progress.next_idx > last;
+    if lacked <= allowed || (is_close && (is_all_sent || has_grace())) {
         return Some(LogIndex(progress.matched));
     }
     let kept = allowed / 2 * entries / bytes;

@@ -56,8 +56,10 @@ pub(super) async fn watch_disk(
             if database.is_short_of_space() {
                 drop_idle_snapshots(&offers, room, headroom);
             }
-            if headroom.is_scarce() {
+            if room != DiskRoom::Enough {
                 database.free_log_files(disk.reserve() / 8, disk.space()?.available);
+            } else if headroom.is_scarce() {
+                database.flush_early(disk.reserve() / 8);
             }
             Ok::<_, std::io::Error>((room, headroom))
         };

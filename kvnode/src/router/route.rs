@@ -29,9 +29,9 @@ pub(super) const ATTEMPT: Duration = Duration::from_secs(1);
 /// The longest that a request waits which can be repeated, before it is.
 const ATTEMPT_LONGEST: Duration = Duration::from_secs(8);
 
-/// While replicas answer that they do not lead, a node that seems to hang is asked only if it is named as the leader:
+/// While replicas respond that they do not lead, a node that seems to hang is tried only if it is named as the leader:
 /// a write that is sent there times out with an unknown outcome. After this time, the replicas may be the ones that are
-/// cut off. Scaled.
+/// cut off. Scaled, up to half of the request's remaining time.
 const LEADER_CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What an attempt that served nothing leaves to do.
@@ -86,12 +86,12 @@ impl Router {
             let view = self.view().ok_or(RequestError::NotInitialised)?;
             let here = self.node.id();
             let to = if direct { Some(here) } else { self.choose(&view, group, named, &asked) };
-            let is_risky_guess = |to: &NodeId| {
+            let should_skip = |to: &NodeId| {
                 leader_change_deadline.is_some_and(|until| Instant::now() < until)
-                    && !self.is_well(&view, *to)
+                    && !self.is_healthy(&view, *to)
                     && ![named, self.known_leader(group)].contains(&Some(*to))
             };
-            let Some(to) = to.filter(|to| !is_risky_guess(to)) else {
+            let Some(to) = to.filter(|to| !should_skip(to)) else {
                 // Everybody was asked: an election is under way, or nobody can be reached.
                 if Instant::now() + pause >= deadline {
                     return Err(unreadable.unwrap_or_else(|| no_leader(group)));
@@ -131,8 +131,10 @@ impl Router {
                 Err(CallError::NotSent(_)) => {}
             }
             if let Ok(Err(PeerRefusal::NotLeader { .. })) = answer {
-                let timeout = self.node.view().scaled(LEADER_CHANGE_TIMEOUT);
-                leader_change_deadline.get_or_insert(Instant::now() + timeout);
+                let (now, timeout) =
+                    (Instant::now(), self.node.view().scaled(LEADER_CHANGE_TIMEOUT));
+                let remaining = deadline.saturating_duration_since(now);
+                leader_change_deadline.get_or_insert(now + timeout.min(remaining / 2));
             }
             let next = match answer {
                 // That node is about to let another one lead.
@@ -183,11 +185,11 @@ impl Router {
         let candidates = named.into_iter().chain(self.known_leader(group)).chain(owners);
         let mut candidates = candidates.filter(|node| !asked.contains(node));
         let first = candidates.next()?;
-        let is_well = |node: &NodeId| self.is_well(view, *node);
-        if is_well(&first) { Some(first) } else { candidates.find(is_well).or(Some(first)) }
+        let is_healthy = |node: &NodeId| self.is_healthy(view, *node);
+        if is_healthy(&first) { Some(first) } else { candidates.find(is_healthy).or(Some(first)) }
     }
 
-    fn is_well(&self, view: &View, node: NodeId) -> bool {
+    fn is_healthy(&self, view: &View, node: NodeId) -> bool {
         let is_up = view.node(node).is_none_or(|record| record.health == Health::Up);
         is_up && !self.silent.contains(node)
     }

@@ -59,8 +59,8 @@ impl DiskClaims {
         Claim { claims: self.clone(), bytes: 0 }
     }
 
-    /// Waits until a snapshot of so many uncompressed bytes may start. It is expected to take as much space as the old
-    /// data of its partition. Waiting now is cheap: once a transfer runs, its source keeps old values and log for it.
+    /// Waits until a snapshot with `bytes` of uncompressed data may start. It is expected to take as much space as the
+    /// old data of its partition. The source can drop a snapshot that waits here, but not one that is being read.
     pub async fn admit(
         &self,
         partition: PartitionId,
@@ -71,10 +71,11 @@ impl DiskClaims {
         let database = self.database.clone();
         let old = threads.run(move || database.partition_bytes_on_disk(partition)).await?;
         let expected = old.clamp(chunk, bytes);
-        match self.claim().wait_for(expected, threads).await {
-            // The new data may compress better. Its first chunk shows that.
+        let deadline = Instant::now() + SPACE_TIMEOUT;
+        match self.claim().wait_until(expected, deadline, threads).await {
+            // The new data may compress better. The first chunk gives a better estimate.
             Err(CopyError::DiskFull) if expected > chunk => {
-                self.claim().wait_for(chunk, threads).await
+                self.claim().wait_until(chunk, deadline, threads).await
             }
             outcome => outcome,
         }
@@ -83,8 +84,16 @@ impl DiskClaims {
 
 impl Claim {
     /// Changes the claim, and waits for that as long as space is coming back.
-    pub async fn wait_for(mut self, bytes: u64, threads: &Threads) -> Result<Self, CopyError> {
-        let deadline = Instant::now() + SPACE_TIMEOUT;
+    pub async fn wait_for(self, bytes: u64, threads: &Threads) -> Result<Self, CopyError> {
+        self.wait_until(bytes, Instant::now() + SPACE_TIMEOUT, threads).await
+    }
+
+    async fn wait_until(
+        mut self,
+        bytes: u64,
+        deadline: Instant,
+        threads: &Threads,
+    ) -> Result<Self, CopyError> {
         loop {
             let may_wait = Instant::now() < deadline;
             let resize = move || {

@@ -85,8 +85,33 @@ fn the_log_for_a_replica_that_responds_but_takes_no_entries_follows_the_disk_too
     for _ in 0..64 {
         assert!(matches!(write(&mut trio, leader, "k", &"x".repeat(64 << 10)), Reply::Written(_)));
         longest = longest.max(trio.log_disk_bytes(leader));
+        trio.run_for(Duration::from_millis(50));
     }
-    assert!(((256 << 10)..(3 << 19)).contains(&longest), "the log grew to {longest} bytes");
+    assert!(((256 << 10)..(2 << 20)).contains(&longest), "the log grew to {longest} bytes");
+}
+
+#[test]
+fn a_follower_that_drops_a_few_appends_needs_no_snapshot_even_without_a_log_budget() {
+    let mut trio = Trio::found_at(Level::NEWEST, 0);
+    trio.run_for(Duration::from_secs(5));
+    let leader = trio.leader(group()).expect("there was time for an election");
+    let follower = (leader + 1) % 3;
+    trio.tell(leader, Event::DiskHeadroom(DiskHeadroom { spare_bytes: 0, reserve_bytes: 0 }));
+    // Each episode has its own grace period.
+    for _ in 0..2 {
+        write(&mut trio, leader, "k", "wakes the partition");
+        trio.run_for(Duration::from_millis(100));
+        trio.tell(follower, Event::DiskRoom(DiskRoom::Full));
+        for _ in 0..3 {
+            write(&mut trio, leader, "k", &"x".repeat(256 << 10));
+            trio.run_for(Duration::from_millis(100));
+        }
+        let applied = trio.applied(follower, group());
+        assert!(applied < trio.applied(leader, group()), "the follower dropped nothing");
+        assert!(trio.record_mut(leader, group()).truncated.index <= applied);
+        trio.tell(follower, Event::DiskRoom(DiskRoom::Enough));
+        trio.run_for(Duration::from_secs(2));
+    }
 }
 
 #[test]
