@@ -3,6 +3,7 @@
 //! Records may stand one after another (JSON Lines, or the indented output of `jq`), in an array, or in an array inside
 //! an envelope such as `{"header": ..., "kvs": [...]}`.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::io::BufRead;
 
@@ -42,11 +43,23 @@ impl Item {
     /// # Errors
     /// If the record is not a valid JSON object, or has a field twice.
     pub fn fields(&self) -> Result<Vec<(String, &RawValue)>, Error> {
+        self.parse(Fields { count_max: FIELDS_MAX })
+    }
+
+    /// As [`Item::fields`], for an object with any number of entries.
+    ///
+    /// # Errors
+    /// The same.
+    pub fn entries(&self) -> Result<Vec<(String, &RawValue)>, Error> {
+        self.parse(Fields { count_max: usize::MAX })
+    }
+
+    fn parse(&self, visitor: Fields) -> Result<Vec<(String, &RawValue)>, Error> {
         if !self.text.starts_with('{') {
             let found = quoted(self.text.as_bytes());
             return Err(Error::at(self.line, format!("expected a JSON object, but found {found}")));
         }
-        let fields = serde_json::Deserializer::from_str(&self.text).deserialize_map(Fields);
+        let fields = serde_json::Deserializer::from_str(&self.text).deserialize_map(visitor);
         fields.map_err(|error| Error::at(self.line, format!("invalid JSON: {}", reason(&error))))
     }
 }
@@ -70,7 +83,9 @@ pub fn compact(text: &str) -> String {
     text.chars().filter(is_kept).collect()
 }
 
-struct Fields;
+struct Fields {
+    count_max: usize,
+}
 
 impl<'de> Visitor<'de> for Fields {
     type Value = Vec<(String, &'de RawValue)>;
@@ -82,16 +97,14 @@ impl<'de> Visitor<'de> for Fields {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
         let mut fields = Self::Value::new();
         while let Some((name, value)) = map.next_entry::<String, _>()? {
-            if fields.iter().any(|(other, _)| *other == name) {
-                return Err(A::Error::custom(format!(
-                    "duplicate field {}",
-                    quoted(name.as_bytes())
-                )));
-            }
-            if fields.len() == FIELDS_MAX {
+            if fields.len() == self.count_max {
                 return Err(A::Error::custom(format!("more than {FIELDS_MAX} fields")));
             }
             fields.push((name, value));
+        }
+        let mut names = HashSet::with_capacity(fields.len());
+        if let Some((name, _)) = fields.iter().find(|(name, _)| !names.insert(name)) {
+            return Err(A::Error::custom(format!("duplicate field {}", quoted(name.as_bytes()))));
         }
         Ok(fields)
     }

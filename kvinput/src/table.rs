@@ -1,7 +1,8 @@
 //! Reads CSV as spreadsheets save it.
 //!
 //! The header decides the separator and the order of the columns. Titles above the header, empty rows, empty trailing
-//! fields and repeated headers are skipped. Fields keep their spaces, unless the header has spaces around its names.
+//! fields and repeated headers are skipped. Text in quotes is kept exactly. Other fields keep their spaces, unless the
+//! header has spaces around its names.
 
 use std::io::BufRead;
 
@@ -36,6 +37,10 @@ pub struct Layout {
     header: Vec<Vec<u8>>,
     /// The line of the header; 0 if there is none.
     pub header_line: u64,
+    /// A row may leave out the columns after this many. By default it may not.
+    pub required_columns: usize,
+    /// Whether comments and separator rows are skipped. By default they are rows like any other.
+    pub skips_remarks: bool,
 }
 
 impl Layout {
@@ -50,6 +55,8 @@ impl Layout {
                 let header = split(line.as_bytes(), separator);
                 let columns = names(&header);
                 is_header(&columns).then_some(Self {
+                    required_columns: columns.len(),
+                    skips_remarks: false,
                     columns,
                     separator,
                     is_padded,
@@ -60,15 +67,30 @@ impl Layout {
         })
     }
 
+    /// The separators that split the first row into this many fields. Of several, those that fit the most rows.
+    #[must_use]
+    pub fn separators(text: &Text, fields: usize) -> Vec<u8> {
+        let lines = text.head().split(|byte| b"\n\r".contains(byte));
+        let lines = lines.filter(|line| !line.trim_ascii().is_empty());
+        let rows = SEPARATORS
+            .map(|it| lines.clone().take_while(|line| split(line, it).len() == fields).count());
+        let most = rows.into_iter().max().filter(|most| *most > 0);
+        SEPARATORS.into_iter().zip(rows).filter(|it| Some(it.1) == most).map(|it| it.0).collect()
+    }
+
     /// The layout of a table that has these columns and no header.
     #[must_use]
     pub fn without_header(text: &Text, columns: &[&str]) -> Self {
-        let mut lines = text.head().split(|byte| b"\n\r".contains(byte));
-        let first = lines.find(|line| !line.trim_ascii().is_empty()).unwrap_or_default();
-        let fits = |separator: &u8| split(first, *separator).len() == columns.len();
-        let separator = SEPARATORS.into_iter().find(fits).unwrap_or(b',');
-        let columns = columns.iter().map(|name| (*name).to_owned()).collect();
-        Self { columns, separator, is_padded: false, header: Vec::new(), header_line: 0 }
+        let separator = Self::separators(text, columns.len()).first().copied().unwrap_or(b',');
+        Self {
+            columns: columns.iter().map(|name| (*name).to_owned()).collect(),
+            separator,
+            is_padded: false,
+            header: Vec::new(),
+            header_line: 0,
+            required_columns: columns.len(),
+            skips_remarks: false,
+        }
     }
 }
 
@@ -111,6 +133,18 @@ pub struct Rows {
     lines: LineCounter,
     bytes: Vec<u8>,
     ends: Vec<usize>,
+    /// For each field of the last row, whether it was in quotes.
+    quoted: Vec<bool>,
+    remarks: Option<Remarks>,
+}
+
+/// The comments and separator rows that were skipped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Remarks {
+    /// Their number.
+    pub count: u64,
+    /// The line of the first.
+    pub first_line: u64,
 }
 
 impl Rows {
@@ -119,7 +153,22 @@ impl Rows {
     pub fn new(text: Text, layout: Layout) -> Self {
         let parser = ReaderBuilder::new().delimiter(layout.separator).build();
         let (bytes, ends) = (vec![0; 4096], vec![0; COLUMNS_MAX]);
-        Self { text, layout, parser, lines: LineCounter::new(), bytes, ends }
+        Self {
+            text,
+            layout,
+            parser,
+            lines: LineCounter::new(),
+            bytes,
+            ends,
+            quoted: Vec::new(),
+            remarks: None,
+        }
+    }
+
+    /// What was skipped so far because of [`Layout::skips_remarks`].
+    #[must_use]
+    pub fn remarks(&self) -> Option<Remarks> {
+        self.remarks
     }
 
     /// The next row with data; none at the end.
@@ -128,7 +177,7 @@ impl Rows {
     /// If reading fails, or a row does not fit the header or exceeds a limit.
     pub fn read(&mut self) -> Result<Option<Row>, Error> {
         while let Some(Row { line, mut fields }) = self.read_any()? {
-            let Layout { columns, header_line, is_padded, .. } = &self.layout;
+            let Layout { columns, header_line, required_columns, skips_remarks, .. } = &self.layout;
             let is_blank = |field: &[u8]| field.trim_ascii().is_empty();
             let filled = fields.iter().filter(|field| !is_blank(field)).count();
             if line < *header_line && filled > 1 && !fields[0].starts_with(b"#") {
@@ -138,8 +187,12 @@ impl Rows {
             if filled == 0 || line <= *header_line || self.is_header(&fields) {
                 continue;
             }
+            if *skips_remarks && !self.quoted[0] && is_remark(&fields) {
+                self.remarks.get_or_insert(Remarks { count: 0, first_line: line }).count += 1;
+                continue;
+            }
             while fields.len() > columns.len() && fields.pop_if(|it| is_blank(it)).is_some() {}
-            if fields.len() != columns.len() {
+            if !(*required_columns..=columns.len()).contains(&fields.len()) {
                 let advice = match fields.len() > columns.len() {
                     true => ": put a field in double quotes if it contains the separator",
                     false => "",
@@ -148,9 +201,7 @@ impl Rows {
                 let reason = format!("expected the fields {columns}, but found {found}{advice}");
                 return Err(Error::at(line, reason));
             }
-            if *is_padded {
-                fields = fields.iter().map(|field| unpadded(field)).collect();
-            }
+            fields.resize(columns.len(), Vec::new());
             return Ok(Some(Row { line, fields }));
         }
         Ok(None)
@@ -159,20 +210,32 @@ impl Rows {
     /// Concatenated files repeat their header.
     fn is_header(&self, fields: &[Vec<u8>]) -> bool {
         let is_same = |(field, name): (&Vec<u8>, &Vec<u8>)| {
-            field.strip_prefix("\u{feff}".as_bytes()).unwrap_or(field) == name
+            let field = field.strip_prefix("\u{feff}".as_bytes()).unwrap_or(field);
+            field == name || (self.layout.is_padded && field == unpadded(name))
         };
         let header = &self.layout.header;
         fields.len() == header.len() && fields.iter().zip(header).all(is_same)
     }
 
     fn read_any(&mut self) -> Result<Option<Row>, Error> {
-        if self.lines.skip(&mut self.text, |_, byte| b"\n\r".contains(&byte))?.is_none() {
+        let is_blank =
+            |_, byte| b"\n\r".contains(&byte) || Quotes::FieldStart.is_padding(byte, &self.layout);
+        if self.lines.skip(&mut self.text, is_blank)?.is_none() {
             return Ok(None);
         }
         let (line, mut length, mut count) = (self.lines.line, 0, 0);
         let mut quotes = Quotes::FieldStart;
+        self.quoted = vec![false];
         loop {
             let buffer = self.text.reader().fill_buf()?;
+            // The parser would keep padding as text, and would not see a quote that follows it.
+            if buffer.first().is_some_and(|byte| quotes.is_padding(*byte, &self.layout)) {
+                quotes = if quotes == Quotes::Closed { Quotes::Padding } else { quotes };
+                self.lines.pass(&buffer[..1]);
+                self.text.reader().consume(1);
+                continue;
+            }
+            let buffer = &buffer[..quotes.until_padding(buffer, &self.layout)];
             // The parser would close an open quote at the end, and hide that the rest of the file is in one field.
             let (input, is_end) =
                 if buffer.is_empty() { (&b"\n"[..], true) } else { (buffer, false) };
@@ -180,7 +243,16 @@ impl Rows {
                 self.parser.read_record(input, &mut self.bytes[length..], &mut self.ends[count..]);
             (length, count) = (length + written, count + ended);
             if !is_end {
-                if !input[..read].iter().all(|byte| quotes.allow(*byte, self.layout.separator)) {
+                let mut allow = |byte: &u8| {
+                    let is_allowed = quotes.allow(*byte, self.layout.separator);
+                    match quotes {
+                        Quotes::FieldStart => self.quoted.push(false),
+                        Quotes::Open => *self.quoted.last_mut().expect("a row has a field") = true,
+                        Quotes::Unquoted | Quotes::Closed | Quotes::Padding => {}
+                    }
+                    is_allowed
+                };
+                if !input[..read].iter().all(&mut allow) {
                     let reason = "text follows a closing double quote: put the whole field in double quotes, \
                                   and write \"\" for each quote inside it";
                     return Err(Error::at(line, reason));
@@ -203,10 +275,13 @@ impl Rows {
                     return Err(Error::at(line, format!("more than {COLUMNS_MAX} fields")));
                 }
                 ReadRecordResult::Record | ReadRecordResult::End => {
-                    return Ok(Some(Row {
-                        line,
-                        fields: fields(&self.bytes, &self.ends[..count]),
-                    }));
+                    let mut fields = fields(&self.bytes, &self.ends[..count]);
+                    for (field, is_quoted) in fields.iter_mut().zip(&self.quoted) {
+                        if self.layout.is_padded && !is_quoted {
+                            field.truncate(field.trim_ascii_end().len());
+                        }
+                    }
+                    return Ok(Some(Row { line, fields }));
                 }
             }
         }
@@ -214,34 +289,73 @@ impl Rows {
 }
 
 /// Where a row is among its quotes. The parser would join text that follows a closing quote to the field.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Quotes {
     FieldStart,
     Unquoted,
     Open,
     Closed,
+    /// Spaces have followed the closing quote.
+    Padding,
 }
 
 impl Quotes {
+    fn is_padding(self, byte: u8, layout: &Layout) -> bool {
+        let is_outside = match self {
+            Self::FieldStart => layout.is_padded,
+            Self::Closed | Self::Padding => true,
+            Self::Unquoted | Self::Open => false,
+        };
+        is_outside && matches!(byte, b' ' | b'\t') && byte != layout.separator
+    }
+
+    /// How many of these bytes come before the next padding, up to the end of the row.
+    fn until_padding(mut self, bytes: &[u8], layout: &Layout) -> usize {
+        for (index, &byte) in bytes.iter().enumerate() {
+            if self.is_padding(byte, layout) {
+                return index;
+            }
+            let is_end = self != Self::Open && matches!(byte, b'\r' | b'\n');
+            if is_end || !self.allow(byte, layout.separator) {
+                return index + 1;
+            }
+        }
+        bytes.len()
+    }
+
     fn allow(&mut self, byte: u8, separator: u8) -> bool {
         *self = match (*self, byte) {
             (Self::Open, b'"') => Self::Closed,
             (Self::Open, _) | (Self::FieldStart | Self::Closed, b'"') => Self::Open,
             _ if byte == separator => Self::FieldStart,
-            (Self::Closed, b' ' | b'\r' | b'\n') => Self::Closed,
-            (Self::Closed, _) => return false,
+            (Self::Closed | Self::Padding, b'\r' | b'\n') => Self::Closed,
+            (Self::Closed | Self::Padding, _) => return false,
             (Self::FieldStart | Self::Unquoted, _) => Self::Unquoted,
         };
         true
     }
 }
 
-/// The parser takes quotes that follow a space as text.
-fn unpadded(field: &[u8]) -> Vec<u8> {
-    match field.trim_ascii() {
-        trimmed @ [b'"', .., b'"'] if field[0] != b'"' => split(trimmed, b',').concat(),
-        trimmed => trimmed.to_vec(),
+/// A name of a padded header, as a row has it.
+fn unpadded(name: &[u8]) -> &[u8] {
+    match name.trim_ascii() {
+        [b'"', inner @ .., b'"'] => inner,
+        trimmed => trimmed,
     }
+}
+
+/// Whether a row is a comment, a line such as `---,---`, or a heading such as `=== Users ===`. `#ff0000,red` is data.
+fn is_remark(fields: &[Vec<u8>]) -> bool {
+    let filled: Vec<&[u8]> =
+        fields.iter().map(|it| it.trim_ascii()).filter(|it| !it.is_empty()).collect();
+    let starts_with = |marks: &[&str]| {
+        marks.iter().any(|it| fields[0].trim_ascii_start().starts_with(it.as_bytes()))
+    };
+    let is_line =
+        |field: &&[u8]| field.len() >= 2 && field.iter().all(|byte| b"-=_*~+:#".contains(byte));
+    starts_with(&["# ", "#\t", "## ", "// "])
+        || (filled.len() == 1 && starts_with(&["#", "//", ";", "--", "===", "***"]))
+        || filled.iter().all(is_line)
 }
 
 #[cfg(test)]
@@ -286,6 +400,32 @@ mod tests {
         let text = "key,value\r\na, 1 \r\nb,\"x,\r\n\"\"y\"\"\"\r\nc,5\" disk\r\nKey,Value";
         let want = ["2:a= 1 ", "3:b=x,\r\n\"y\"", "5:c=5\" disk", "6:Key=Value"];
         assert_eq!(read(text.as_bytes()), Ok(want.map(str::to_owned).to_vec()));
+    }
+
+    #[test]
+    fn text_in_quotes_is_kept_exactly_whatever_surrounds_it() {
+        let text = "key, value\na,\"> \"\n\"b \" ,  \" x, y \" \nkey, value\nc ,\t\"\"\"q\"\"\"";
+        assert_eq!(
+            read(text.as_bytes()),
+            Ok(["2:a=> ", "3:b = x, y ", "5:c=\"q\""].map(str::to_owned).to_vec())
+        );
+        assert_eq!(read(&b"key,value\n\"a\" ,\"1\" \n"[..]), Ok(vec!["2:a=1".to_owned()]));
+        assert!(read(&b"key,value\na,\"1\" \"2\"\n"[..]).is_err());
+    }
+
+    #[test]
+    fn remarks_and_missing_optional_columns_are_accepted_on_request() {
+        let text =
+            "key,value,ttl\n# a, b, c, d\n---,---,---\n=== x ===,,\n#fff,white\n\"# k\",1,5\n";
+        let text = Text::new(text.as_bytes()).expect("text");
+        let layout = Layout::find(&text, |names| names.len() == 3).expect("a header");
+        let mut rows =
+            Rows::new(text, Layout { required_columns: 2, skips_remarks: true, ..layout });
+        let found: Vec<_> = std::iter::from_fn(|| rows.read().expect("a row"))
+            .map(|it| it.fields.join(&b'|'))
+            .collect();
+        assert_eq!(found, [&b"#fff|white|"[..], b"# k|1|5"]);
+        assert_eq!(rows.remarks(), Some(Remarks { count: 3, first_line: 2 }));
     }
 
     #[test]

@@ -77,6 +77,15 @@ pub fn whole<T: TryFrom<i128>>(text: &str) -> Result<T, String> {
     T::try_from(number).map_err(|_| "the number is out of range".to_owned())
 }
 
+/// Whether a number is in scientific notation with digits missing, as spreadsheets round it: `1.90001E+12`.
+#[must_use]
+pub fn is_rounded(text: &str) -> bool {
+    let Some((digits, exponent)) = text.trim().split_once(['e', 'E']) else { return false };
+    let decimals = digits.split_once(['.', ',']).map_or(0, |(_, decimals)| decimals.len());
+    digits.replace(',', ".").parse::<f64>().is_ok()
+        && exponent.parse::<usize>().is_ok_and(|it| it > decimals)
+}
+
 /// Parses `true` or `false`, also as `yes`, `on`, `1` and their opposites, in any case.
 ///
 /// # Errors

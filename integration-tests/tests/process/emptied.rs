@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, ports};
 use integration_tests::plans::{kvctl, kvctl_ok};
+use integration_tests::redis::Redis;
 use integration_tests::wait::wait_for;
 use kvapi::batch::{BatchOp, BatchRequest, OpKind};
+use kvapi::claim::MIRROR_KEY;
 use kvapi::{PutOptions, ScanOptions};
 use serde_json::{Value, json};
 
@@ -90,6 +92,22 @@ async fn keys_are_deleted_while_the_disk_is_full_and_partitions_are_overloaded()
     let deleted = delete(&cluster, &["--all"]).await?;
     ensure!(deleted == json!({ "deleted": 1101, "kept": 0 }), "{deleted}");
     ensure!(kvctl_ok(&cluster, &["scan"]).await?.is_empty());
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bulk_deletes_keep_the_marker_of_a_mirror() -> anyhow::Result<()> {
+    let port = ports::reserve()?;
+    let options = one_node(&["--redis-addr", &port.address(), "--redis-allow-flush"]);
+    let cluster = Cluster::start(ClusterOptions { is_secure: false, ..options }).await?;
+    cluster.client().put(MIRROR_KEY.as_bytes(), "{}".into(), &PutOptions::default()).await?;
+    for which in [&["--all"][..], &["--prefix", "ringkv/"]] {
+        fill(&cluster, "ringkv/", 3).await?;
+        ensure!(delete(&cluster, which).await?["deleted"] == 3);
+    }
+    fill(&cluster, "a/", 3).await?;
+    Redis::connect(&port.address()).await?.expect("FLUSHALL -> +OK").await?;
+    ensure!(kvctl_ok(&cluster, &["scan"]).await? == format!("{MIRROR_KEY}\n"));
     cluster.finish()
 }
 

@@ -1,14 +1,17 @@
 //! `kvctl import` and `kvctl batch` with files as people bring them, and with real servers as sources.
 
 mod servers;
+mod sources;
 
-use std::process::Output;
+use std::process::{Output, Stdio};
 
-use anyhow::ensure;
-use integration_tests::cluster::{Cluster, ClusterOptions};
+use anyhow::{Context, ensure};
+use integration_tests::cluster::{Cluster, ClusterOptions, find_program};
 use integration_tests::plans::{kvctl, kvctl_ok};
 use kvapi::moment::now_ms;
 use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
 
 const LINES: &str =
     "{\"key\":\"app/host\",\"value\":\"db1\"}\n{\"key\":\"app/city\",\"value\":\"Zürich\"}\n";
@@ -22,6 +25,23 @@ async fn run(cluster: &Cluster, arguments: &[&str], contents: &[u8]) -> anyhow::
     let file = tempfile::NamedTempFile::new()?;
     std::fs::write(file.path(), contents)?;
     kvctl(cluster, &[arguments, &[&file.path().display().to_string()]].concat()).await
+}
+
+/// Imports these contents from a pipe, which can be read only once.
+async fn import_piped(
+    cluster: &Cluster,
+    flags: &[&str],
+    contents: &[u8],
+) -> anyhow::Result<Output> {
+    let mut child = Command::new(find_program("kvctl", "KVCTL")?)
+        .args(["--endpoints", &cluster.addresses().join(","), "import", "-"])
+        .args(flags)
+        .envs(cluster.credentials().map(|it| ("KVCTL_CREDENTIALS", &it.directory)))
+        .stdin(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    child.stdin.take().context("no pipe")?.write_all(contents).await?;
+    Ok(child.wait_with_output().await?)
 }
 
 fn stderr(output: &Output) -> String {
@@ -102,8 +122,9 @@ async fn what_is_ambiguous_stops_the_import_with_its_cause() -> anyhow::Result<(
     let cluster = Cluster::start(ClusterOptions::default()).await?;
     let first = "{\"key\":\"a\",\"value\":\"1\"}\n";
     let second = |line: &str| format!("{first}{line}\n{LINES}").into_bytes();
-    let cases: [(Vec<u8>, &str, usize); 13] = [
-        (second(r#"{"key":"x","flags":0,"value":"test"}"#), "only some records", 1),
+    let cases: [(Vec<u8>, &str, usize); 14] = [
+        (second(r#"{"key":"x","flags":0,"value":"test"}"#), "--values base64 or --values text", 1),
+        (b"key,value,expires_at_ms\na,1,\nb,1,1.90001E+12\n".into(), "rounded", 1),
         (b"key;value;ttl\na;1;\nb;1;3.600\n".into(), "the point in the ttl is ambiguous", 1),
         (b"key,value\r\na,1\r\nb\0,\x002\0\r\0\n\0".into(), "UTF-16", 1),
         (second(r#"{"key":"x","value":"#), "line 2 of", 1),
@@ -122,7 +143,12 @@ async fn what_is_ambiguous_stops_the_import_with_its_cause() -> anyhow::Result<(
         (b"REDIS0011\xfa\x09redis-ver".into(), "import from the running Redis", 0),
     ];
     for (file, cause, written) in cases {
-        let output = run(&cluster, &["import"], &file).await?;
+        let checked = run(&cluster, &["import"], &file).await?;
+        let said = stderr(&checked);
+        ensure!(checked.status.code() == Some(2) && said.contains(cause), "{cause}: {said}");
+        ensure!(said.contains("0 keys") && take_keys(&cluster).await?.is_empty(), "{said}");
+
+        let output = import_piped(&cluster, &[], &file).await?;
         let said = stderr(&output);
         ensure!(output.status.code() == Some(2) && said.contains(cause), "{cause}: {said}");
         ensure!(
@@ -140,6 +166,54 @@ async fn what_is_ambiguous_stops_the_import_with_its_cause() -> anyhow::Result<(
         said.contains("key \"large\" on line 2") && said.ends_with("--from-line 2\n"),
         "{said}"
     );
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ordinary_files_are_read_exactly() -> anyhow::Result<()> {
+    let cluster = Cluster::start(ClusterOptions::default()).await?;
+    let flagged = r#"{"key":"a","value":"true","flags":0}"#;
+    // The file, the flags, the values of the keys a and b, and a part of the output.
+    let cases: [(&str, &[&str], &[&str], &str); 18] = [
+        ("key,value\n;note,\n-- note,\na,1\n", &[], &["1"], "skipped 2 comment"),
+        ("key, value\n \n\"a\", 1\n  \n  b, 2\n \n", &[], &["1", "2"], ""),
+        ("key,value,ttl\na,1,1e+05\n", &[], &["1"], ""),
+        ("a;1,50\nb;0,19\n", &["--columns", "key,value"], &[], "more than one separator"),
+        ("a;1,50\nb;2\n", &["--columns", "key,value"], &["1,50", "2"], ""),
+        ("[\n\t{\"key\":\"a\",\"flags\":0,\"value\":true}\n]", &[], &["true"], ""),
+        (r#"{"key":"YQ==","value":null,"mod_revision":2}"#, &[], &[], "--keys-only"),
+        ("key, value\na,\"> \"\nb, \"  \"\n", &[], &["> ", "  "], ""),
+        (
+            "key,value\n# hosts, do not edit\na,1\n---,---\nb,2\n",
+            &[],
+            &["1", "2"],
+            "skipped 2 comment",
+        ),
+        ("[Internal] Settings;\r\nKey;Value\r\na;01067\r\n", &[], &["01067"], ""),
+        ("key,value,ttl\na,1,3600\nb,2\n", &[], &["1", "2"], ""),
+        ("{\n  \"a\": \"db1\",\n  \"b\": 5432\n}", &[], &["db1", "5432"], ""),
+        ("Name,Setting\na,1\n", &["--key-column", "Name", "--value-column", "Setting"], &["1"], ""),
+        ("1,a\n2,b\n", &["--columns", "value,key"], &["1", "2"], ""),
+        ("Name,Value\na,1\n", &[], &[], "--key-column"),
+        (flagged, &[], &[], "--values text"),
+        (flagged, &["--values", "text"], &["true"], ""),
+        (r#"{"key":"a","value":"ZGIx","flags":0}"#, &["--values", "base64"], &["db1"], ""),
+    ];
+    for (file, flags, values, part) in cases {
+        let output = run(&cluster, &[&["import"], flags].concat(), file.as_bytes()).await?;
+        let (said, keys) = (stderr(&output), take_keys(&cluster).await?);
+        let found: Vec<_> = keys.iter().map(|it| json!([it["key"], it["value"]])).collect();
+        let want: Vec<_> = ["a", "b"].iter().zip(values).map(|pair| json!(pair)).collect();
+        ensure!(found == want && said.contains(part), "{file}: {said} {keys:?}");
+        ensure!(output.status.success() != values.is_empty(), "{file}: {said}");
+    }
+    for (flags, code) in [(&[][..], 0), (&["--require-keys"], 1)] {
+        let output = import_piped(&cluster, flags, b"").await?;
+        ensure!(
+            output.status.code() == Some(code) && stderr(&output).contains("no records"),
+            "{output:?}"
+        );
+    }
     cluster.finish()
 }
 

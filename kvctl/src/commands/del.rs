@@ -2,12 +2,14 @@
 
 use std::cell::Cell;
 use std::ffi::OsString;
+use std::future::ready;
 use std::os::unix::ffi::OsStringExt;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use kvapi::batch::is_for_now;
+use kvapi::claim::is_marker;
 use kvapi::scan::ScanOrder;
 use kvapi::{Client, ClientError, ListedKey, Precondition, Problem, ProblemCode, ScanOptions};
 use serde_json::json;
@@ -45,7 +47,7 @@ pub struct Args {
     /// Delete all keys with this prefix. Keys that are written during the deletion may remain.
     #[arg(long, conflicts_with_all = ["key", "key_base64", "if_version"])]
     prefix: Option<OsString>,
-    /// Delete all keys in the cluster. Keys that are written during the deletion may remain.
+    /// Delete all keys in the cluster, except the marker of a mirror or a restore. Keys that are written during the deletion may remain.
     #[arg(long, conflicts_with_all = ["key", "key_base64", "if_version", "prefix"])]
     all: bool,
     /// Skip the confirmation prompt of --prefix and --all; required when there is no terminal.
@@ -89,8 +91,8 @@ async fn delete_many(globals: &Globals, prefix: Bytes, is_confirmed: bool) -> Re
     if confirm(globals, &client, &options, is_confirmed).await? {
         let work = async {
             let progress = Progress::without_end("keys deleted");
-            let batches =
-                client.scan(options).try_chunks(BATCH_KEYS).map_err(|error| error.1.into());
+            let keys = client.scan(options).try_filter(|found| ready(!is_kept_marker(&found.key)));
+            let batches = keys.try_chunks(BATCH_KEYS).map_err(|error| error.1.into());
             let patience = globals.timeout.max(RETRY_TIMEOUT_MIN);
             let delete = async |keys| {
                 delete_batch(&client, keys, patience, &tally).await?;
@@ -117,6 +119,18 @@ async fn delete_many(globals: &Globals, prefix: Bytes, is_confirmed: bool) -> Re
     }
 }
 
+/// Without its marker, an incomplete mirror or restore would pass for a complete cluster.
+fn is_kept_marker(key: &[u8]) -> bool {
+    let is_kept = is_marker(key);
+    if is_kept {
+        let key = printable(key);
+        output::note(&format!(
+            "kept {key}, which marks a mirror or an unfinished restore; `kvctl del {key}` deletes it"
+        ));
+    }
+    is_kept
+}
+
 /// Asks for confirmation, with the number of keys on the first page. Returns false if no key has the prefix.
 async fn confirm(
     globals: &Globals,
@@ -127,13 +141,14 @@ async fn confirm(
     if is_confirmed {
         return Ok(true);
     }
-    let (first, next) = client.scan_page(options).await?;
+    let (mut first, next) = client.scan_page(options).await?;
+    first.retain(|found| !is_marker(&found.key));
     let more = if next.is_some() { "at least " } else { "" };
     let keys = format!("{more}{}", output::count(first.len() as u64, "key"));
     let question = if options.prefix.is_empty() {
         let cluster = globals.endpoints.first().map(ToString::to_string).unwrap_or_default();
         format!("This deletes ALL keys in the cluster at {cluster} ({keys}) and cannot be undone.")
-    } else if first.is_empty() {
+    } else if first.is_empty() && next.is_none() {
         return Ok(false);
     } else {
         format!("This deletes {keys} with the prefix `{}`.", printable(&options.prefix))

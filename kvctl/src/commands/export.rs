@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kvapi::batch::decode_base64;
-use kvapi::claim::{MIRROR_KEY, RESTORE_KEY};
+use kvapi::claim::is_marker;
 use kvapi::scan::ScanOrder;
 use kvapi::{ListedKey, ScanOptions, paths};
 use placement::{PartitionBits, key_hash};
@@ -164,11 +164,6 @@ async fn list(
     let options =
         ScanOptions { prefix, after, order: ScanOrder::Partition, ..ScanOptions::default() };
     Ok(Listing::begin(globals.client().pin().await?, options, partial).await)
-}
-
-/// Whether a key marks its cluster as an unfinished restore or mirror. It would mark any cluster that it is copied to.
-pub fn is_marker(key: &[u8]) -> bool {
-    [MIRROR_KEY, RESTORE_KEY].iter().any(|marker| marker.as_bytes() == key)
 }
 
 /// Shows a line for each key, with its number, and how far that is in these partitions. The outer error is the

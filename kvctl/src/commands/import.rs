@@ -2,7 +2,9 @@
 //!
 //! A thread reads the source into chunks, so that a command that waits for its input can be interrupted.
 
+mod columns;
 mod file;
+mod json;
 mod record;
 mod redis;
 mod sink;
@@ -41,16 +43,69 @@ pub struct Args {
     /// TTL for etcd keys that have a lease [default: they do not expire].
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     lease_ttl: Option<Duration>,
+    /// Fail with exit code 1 if there are no keys to import, as when the previous command of a
+    /// pipeline has failed.
+    #[arg(long)]
+    require_keys: bool,
+    /// Import only the Redis keys that match this glob pattern, such as 'app:*'.
+    #[arg(long = "match", value_name = "PATTERN")]
+    pattern: Option<String>,
+    /// How the field or column `value` is encoded [default: base64 in the exports of etcd and
+    /// Consul, otherwise text].
+    #[arg(long, value_name = "ENCODING")]
+    values: Option<Encoding>,
+    /// Import an etcd export even if none of its keys has a value.
+    #[arg(long)]
+    allow_empty_values: bool,
+    /// The CSV column or JSON field with the keys [default: key].
+    #[arg(long, value_name = "NAME")]
+    key_column: Option<String>,
+    /// The CSV column or JSON field with the values [default: value].
+    #[arg(long, value_name = "NAME")]
+    value_column: Option<String>,
+    /// The CSV column or JSON field with the TTLs [default: ttl].
+    #[arg(long, value_name = "NAME")]
+    ttl_column: Option<String>,
+    /// Comma-separated names for the columns of a CSV file without a header, such as key,value,ttl.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',', value_parser = trimmed)]
+    columns: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Encoding {
+    /// Store the text as it is.
+    Text,
+    /// Decode it.
+    Base64,
+}
+
+impl Args {
+    /// Rejects the flags that would be ignored for this kind of source.
+    fn check(&self, is_redis: bool) -> Result<(), Failure> {
+        let for_files = [
+            ("--from-line", self.from_line > 1),
+            ("--values", self.values.is_some()),
+            ("--key-column", self.key_column.is_some()),
+            ("--value-column", self.value_column.is_some()),
+            ("--ttl-column", self.ttl_column.is_some()),
+            ("--columns", !self.columns.is_empty()),
+        ];
+        match for_files.into_iter().find(|(_, is_set)| *is_set && is_redis) {
+            Some((flag, _)) => Err(Failure::usage(format!("{flag} applies only to files"))),
+            None if self.pattern.is_some() && !is_redis => {
+                Err(Failure::usage("--match applies only to Redis"))
+            }
+            None => Ok(()),
+        }
+    }
 }
 
 /// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let url = args.file.to_str().filter(|it| redis::is_url(it)).map(str::to_owned);
-    let (is_dry, from_line) = (args.dry_run, args.from_line);
+    args.check(url.is_some())?;
+    let (is_dry, from_line, requires_keys) = (args.dry_run, args.from_line, args.require_keys);
     let progress = match url {
-        Some(_) if from_line > 1 => {
-            return Err(Failure::usage("--from-line applies only to files"));
-        }
         Some(_) => Progress::without_end("keys read"),
         None => Progress::of_bytes(None, "read"),
     };
@@ -58,7 +113,7 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     std::thread::spawn(move || {
         let mut sink = Sink::new(sender);
         let read = match url {
-            Some(url) => redis::read(&url, &mut sink),
+            Some(url) => redis::read(&url, args.pattern.as_deref(), &mut sink),
             None => file::read(&args, &mut sink),
         };
         // Nobody listens after a failed write.
@@ -95,6 +150,10 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         Format::Json => output::json(&tally.document(keys, is_dry))?,
     }
     match tally.unfit {
+        0 if keys == 0 && requires_keys => Err(Failure::new(
+            Exit::CheckFailed,
+            "there were no keys to import, and --require-keys is set",
+        )),
         0 => Ok(()),
         unfit => Err(Failure::new(
             Exit::CheckFailed,

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use ::backup::{Item, Manifest, PartitionPoint};
 use clap::Parser;
-use kvapi::claim::{MIRROR_KEY, RESTORE_KEY};
+use kvapi::claim::is_marker;
 use storage::{OpenError, StoppedStore, chain, with_original_paths};
 
 use super::choose::{Choice, History};
@@ -74,7 +74,7 @@ pub(super) fn run(args: &Args) -> Result<(), Error> {
     for (partition, choice) in choices {
         let Some(Choice { replay, may_be_old, is_readable }) = choice else { continue };
         let take = |item: Item| {
-            if [MIRROR_KEY, RESTORE_KEY].iter().any(|marker| marker.as_bytes() == item.key()) {
+            if is_marker(item.key()) {
                 warn("a restore or mirror was still filling this cluster, so keys may be missing");
                 return Ok(());
             }

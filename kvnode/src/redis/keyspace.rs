@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use kvapi::claim::is_marker;
 use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX, ScanOrder};
 use kvredis::operation::Deed;
 use kvredis::reply::REPLY_BYTES_MAX;
@@ -111,9 +112,9 @@ impl Keyspace<'_> {
             self.keys = Keys::new(self.keys.frontend, self.keys.caller);
             let Page { names, last } = self.page(&all(None), after).await?;
             let (keys, database) = (&self.keys, self.database);
-            let delete =
-                |name| keys.perform(Operation { key: database.stored(&name), deed: Deed::Delete });
-            let deletes = stream::iter(names.into_iter().map(delete));
+            let stored = names.into_iter().map(|name| database.stored(&name));
+            let delete = |key| keys.perform(Operation { key, deed: Deed::Delete });
+            let deletes = stream::iter(stored.filter(|key| !is_marker(key)).map(delete));
             deletes.buffer_unordered(PARTS_AT_ONCE_MAX).try_for_each(async |_| Ok(())).await?;
             let Some(last) = last else { return Ok(()) };
             after = Some(last);

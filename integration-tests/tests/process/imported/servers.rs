@@ -13,7 +13,7 @@ use tokio::process::{Child, Command};
 
 use super::{run, stderr, take_keys};
 
-fn start(program: &str, arguments: &[&str]) -> anyhow::Result<Child> {
+pub fn start(program: &str, arguments: &[&str]) -> anyhow::Result<Child> {
     let mut command = Command::new(program);
     command.args(arguments).stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
     command.spawn().with_context(|| format!("cannot start {program}: `make processes` installs it"))
@@ -119,6 +119,13 @@ async fn the_output_of_etcdctl_is_imported() -> anyhow::Result<()> {
     let keys = take_keys(&cluster).await?;
     let first = [json!({"key": "/a", "value": "Zürich"}), json!({"key": "/empty", "value": ""})];
     ensure!(keys[..2] == first && keys[2]["expires_at_ms"].as_u64() > Some(now_ms()), "{keys:?}");
+    let names = etcdctl(&["get", "--prefix", "", "--keys-only", "-w", "json"]).await?;
+    let rejected = run(&cluster, &["import"], names.as_bytes()).await?;
+    ensure!(
+        rejected.status.code() == Some(2) && stderr(&rejected).contains("--keys-only"),
+        "{rejected:?}"
+    );
+    ensure!(take_keys(&cluster).await?.is_empty());
     let cut = etcdctl(&["get", "--prefix", "", "--limit", "1", "-w", "json"]).await?;
     ensure!(stderr(&run(&cluster, &["import"], cut.as_bytes()).await?).contains("without --limit"));
     cluster.finish()

@@ -9,6 +9,7 @@ use kvinput::text::NOT_UTF8;
 use kvinput::{quoted, value};
 
 use super::sink::Entry;
+use super::{Args, Encoding};
 
 /// An expiry time in this range is in the future as seconds, and in the early 1970s as milliseconds.
 const SECONDS_LIKE: std::ops::Range<u64> = 1_000_000_000..100_000_000_000;
@@ -28,6 +29,7 @@ pub enum Role {
     Lease,
     /// A field that only Consul has. Its values are in base64.
     Consul,
+    /// Consul has this field, but so do other files.
     Flags,
     Session,
     Ignored,
@@ -44,8 +46,32 @@ impl Role {
         matches!(self, Self::Etcd | Self::Lease | Self::Consul | Self::Flags | Self::Session)
     }
 
-    /// The role of a field; none if it is unknown.
-    pub fn of(name: &str) -> Option<Self> {
+    /// The role of a field under these flags; none if it is unknown.
+    pub fn of(name: &str, args: &Args) -> Option<Self> {
+        let is_named = |other: &String| plain(other) == plain(name);
+        let renamed = [
+            (Self::Key, &args.key_column),
+            (Self::Value, &args.value_column),
+            (Self::Ttl, &args.ttl_column),
+        ];
+        if let Some((role, _)) =
+            renamed.iter().find(|(_, other)| other.as_ref().is_some_and(is_named))
+        {
+            return Some(*role);
+        }
+        if args.ignore_fields.iter().any(is_named) {
+            return Some(Self::Ignored);
+        }
+        Self::by_default(name)
+            .filter(|role| !renamed.iter().any(|(it, other)| it == role && other.is_some()))
+    }
+
+    /// Whether the field holds a key or a value.
+    pub fn is_essential(self) -> bool {
+        matches!(self, Self::Key | Self::KeyBase64 | Self::Value | Self::ValueBase64)
+    }
+
+    fn by_default(name: &str) -> Option<Self> {
         Some(match plain(name).as_str() {
             "key" => Self::Key,
             "keyb64" => Self::KeyBase64,
@@ -75,7 +101,8 @@ pub fn unknown(name: &str) -> String {
         }
         _ => format!(
             "unknown field {shown}: expected key, value, key_b64, value_b64, content_type, ttl or \
-             expires_at_ms; pass --ignore-fields to skip other fields"
+             expires_at_ms; rename it with --key-column, --value-column or --ttl-column, or skip it with \
+             --ignore-fields"
         ),
     }
 }
@@ -85,6 +112,18 @@ pub fn unknown(name: &str) -> String {
 pub struct Record(BTreeMap<Role, Option<Vec<u8>>>);
 
 impl Record {
+    pub fn of(key: String, value: String) -> Self {
+        Self(
+            [(Role::Key, key), (Role::Value, value)]
+                .map(|(role, text)| (role, Some(text.into_bytes())))
+                .into(),
+        )
+    }
+
+    pub fn remove(&mut self, role: Role) {
+        self.0.remove(&role);
+    }
+
     pub fn set(&mut self, role: Role, name: &str, text: Option<Vec<u8>>) -> Result<(), String> {
         let may_repeat = matches!(role, Role::Etcd | Role::Consul | Role::Ignored);
         match self.0.insert(role, text) {
@@ -93,9 +132,21 @@ impl Record {
         }
     }
 
-    /// Whether it has fields of etcd or Consul.
+    /// Whether it is from etcd or Consul.
     pub fn is_foreign(&self) -> bool {
-        self.0.keys().any(|role| role.is_foreign())
+        self.has(Role::Etcd) || self.has(Role::Consul)
+    }
+
+    /// Whether it is from etcd, which leaves out both empty values and those of `--keys-only`.
+    pub fn is_etcd_key_alone(&self) -> bool {
+        let lacks = |role| self.0.get(&role).is_none_or(Option::is_none);
+        self.has(Role::Etcd) && lacks(Role::Value) && lacks(Role::ValueBase64)
+    }
+
+    /// The decoded value, if it has the form in which Consul exports values.
+    pub fn padded_base64(&self) -> Option<Vec<u8>> {
+        let text = self.0.get(&Role::Value)?.as_deref().filter(|text| text.len() % 4 == 0)?;
+        decode_base64(std::str::from_utf8(text).ok()?)
     }
 
     /// Whether a number or an ID is set to something other than its default.
@@ -111,9 +162,9 @@ impl Record {
         decoded.is_some_and(|key| key.len() > 3 && key.iter().all(u8::is_ascii_graphic))
     }
 
-    pub fn into_entry(mut self) -> Result<Entry, String> {
-        let is_etcd = self.has(Role::Etcd);
-        let is_consul = self.has(Role::Consul) || self.has(Role::Flags);
+    pub fn into_entry(mut self, values: Option<Encoding>) -> Result<Entry, String> {
+        let (is_etcd, is_consul) = (self.has(Role::Etcd), self.has(Role::Consul));
+        let is_encoded = values.map_or(is_etcd || is_consul, |it| it == Encoding::Base64);
         for (role, name, is_known) in
             [(Role::Lease, "lease", is_etcd), (Role::Session, "session", is_consul)]
         {
@@ -122,7 +173,7 @@ impl Record {
             }
         }
         let key = self.bytes([Role::Key, Role::KeyBase64], "key", is_etcd)?;
-        let value = self.bytes([Role::Value, Role::ValueBase64], "value", is_etcd || is_consul)?;
+        let value = self.bytes([Role::Value, Role::ValueBase64], "value", is_encoded)?;
         // Both leave out empty values.
         let value = value.or_else(|| (is_etcd || is_consul).then(Vec::new));
         let ttl = match (self.text(Role::Ttl)?, self.text(Role::ExpiresAt)?) {
@@ -142,7 +193,7 @@ impl Record {
         entry.check().map(|()| entry)
     }
 
-    fn has(&self, role: Role) -> bool {
+    pub fn has(&self, role: Role) -> bool {
         self.0.contains_key(&role)
     }
 
@@ -156,13 +207,13 @@ impl Record {
         &mut self,
         roles: [Role; 2],
         name: &str,
-        is_foreign: bool,
+        is_encoded: bool,
     ) -> Result<Option<Vec<u8>>, String> {
         let decode = |text: &[u8]| decode_base64(std::str::from_utf8(text).ok()?.trim());
         match roles.map(|role| self.0.remove(&role).flatten()) {
-            [Some(text), _] if is_foreign => decode(&text).map(Some).ok_or_else(|| {
+            [Some(text), _] if is_encoded => decode(&text).map(Some).ok_or_else(|| {
                 let found = quoted(&text);
-                format!("the record has the fields of etcd or Consul, but its {name} {found} is not base64")
+                format!("the {name} {found} is not base64, as --values base64 and the fields of etcd and Consul require")
             }),
             // A table has an empty cell beside the base64.
             [text, Some(encoded)] if text.as_ref().is_none_or(Vec::is_empty) => {

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use kvapi::batch::{BATCH_OPS_MAX, BatchOp, OpKind, TtlField, is_media_type};
+use kvapi::claim::is_marker;
 use kvapi::moment::now_ms;
 use kvapi::paths::encode_key64;
 use kvapi::{KEY_BYTES_MAX, Ttl, VALUE_BYTES_MAX_CAP, bulk};
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use crate::commands::export::is_marker;
 use crate::exit::Failure;
 use crate::output::count;
 
@@ -60,6 +60,8 @@ pub struct Chunk {
 pub struct Tally {
     /// Keys whose expiry time has passed.
     pub expired: u64,
+    /// Whether the source may also have deleted or evicted those.
+    pub may_be_deleted: bool,
     /// Redis keys of other types, by type.
     pub other_types: BTreeMap<String, u64>,
     /// Redis keys that exceed a limit.
@@ -102,7 +104,8 @@ impl Tally {
 impl fmt::Display for Tally {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.expired > 0 {
-            write!(formatter, "; skipped {} that had expired", count(self.expired, "key"))?;
+            let other = if self.may_be_deleted { ", or been deleted or evicted" } else { "" };
+            write!(formatter, "; skipped {} that had expired{other}", count(self.expired, "key"))?;
         }
         self.other_types.iter().try_for_each(|(name, keys)| {
             write!(formatter, "; skipped {} of type {name}", count(*keys, "key"))
@@ -110,25 +113,26 @@ impl fmt::Display for Tally {
     }
 }
 
-/// Collects entries into chunks. It blocks while the cluster is behind.
+/// Collects entries into chunks. It blocks while the cluster is behind. The default sink discards them.
+#[derive(Default)]
 pub struct Sink {
     pub tally: Tally,
     /// What the next chunk reports as its progress.
     pub progress: (u64, u64),
     chunk: Chunk,
     bytes: usize,
-    sender: mpsc::Sender<Chunk>,
+    /// None while the input is only checked.
+    sender: Option<mpsc::Sender<Chunk>>,
 }
 
 impl Sink {
     pub fn new(sender: mpsc::Sender<Chunk>) -> Self {
-        Self {
-            tally: Tally::default(),
-            progress: (0, 0),
-            chunk: Chunk::default(),
-            bytes: 0,
-            sender,
-        }
+        Self { sender: Some(sender), ..Self::default() }
+    }
+
+    /// Adds a warning, unless there is an equal one.
+    pub fn warn(&mut self, warning: impl Into<String>) {
+        self.tally.notes.insert(warning.into());
     }
 
     /// Adds an entry that has passed its check. Fails if the command has ended.
@@ -140,6 +144,9 @@ impl Sink {
         }
         if matches!(ttl, Some(Ttl::Until(at_ms)) if at_ms <= now_ms()) {
             self.tally.expired += 1;
+            return Ok(());
+        }
+        if self.sender.is_none() {
             return Ok(());
         }
         let ttl = ttl.map(|ttl| TtlField::Text(ttl.to_string()));
@@ -168,6 +175,7 @@ impl Sink {
     fn flush(&mut self) -> Result<(), Failure> {
         self.bytes = 0;
         let chunk = Chunk { progress: self.progress, ..std::mem::take(&mut self.chunk) };
-        self.sender.blocking_send(chunk).map_err(|_| Failure::interrupted("the import has ended"))
+        let sent = self.sender.as_ref().map_or(Ok(()), |sender| sender.blocking_send(chunk));
+        sent.map_err(|_| Failure::interrupted("the import has ended"))
     }
 }
