@@ -20,6 +20,7 @@ use std::convert::Infallible;
 use std::future::{Future, pending};
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Instant;
 
 use kvapi::moment::now_ms;
 use kvapi::{Client, ErrorKind};
@@ -166,8 +167,14 @@ impl Mirror {
             tokio::select! {
                 biased;
                 done = &mut other => return Ok(done),
-                () = lag.wait() => self.observer.note(&lag.take_report()),
-                () = claim.until_due() => claim.save().await?,
+                () = lag.wait() => {
+                    // The age is read first, so that it covers only changes that are then copied.
+                    let (age, began) = (changes.status().age(), Instant::now());
+                    self.copy_changes(changes, claim, lag).await?;
+                    let age = age.map(|age| age + began.elapsed());
+                    self.observer.note(&lag.take_report(age, changes.status().problem()));
+                }
+                () = claim.until_due() => lag.report_during(Box::pin(claim.save()), self.observer.as_ref()).await?,
                 () = changes.wait() => self.copy_changes(changes, claim, lag).await?,
             }
         }
@@ -180,15 +187,19 @@ impl Mirror {
         claim: &mut Claim,
         lag: &mut Lag,
     ) -> Result<(), Stop> {
+        let complete_at = changes.status().age().and_then(|age| Instant::now().checked_sub(age));
         let news = changes.take()?;
         let count = news.keys.len();
-        if count > 0 {
-            claim.record_seen(changes.seen()).await?;
-        }
-        self.copy(news.keys).await?;
-        lag.note(count, news.since);
+        let copy = async {
+            if count > 0 {
+                claim.record_seen(changes.seen()).await?;
+            }
+            self.copy(news.keys).await
+        };
+        lag.report_during(Box::pin(copy), self.observer.as_ref()).await?;
+        lag.note(count, news.since, complete_at);
         if let Some(token) = news.token {
-            claim.advance(token).await?;
+            lag.report_during(Box::pin(claim.advance(token)), self.observer.as_ref()).await?;
         }
         Ok(())
     }

@@ -485,6 +485,12 @@ pub fn previous_program() -> Option<PathBuf> {
     program_in("KVNODE_PREVIOUS")
 }
 
+/// The `kvctl` beside the [`previous_program`].
+pub fn previous_kvctl() -> Option<PathBuf> {
+    let node = previous_program()?;
+    Some(node.with_file_name(node.file_name()?.to_str()?.replacen("kvnode", "kvctl", 1)))
+}
+
 /// Why a test is [skipped](crate::skip) when there is no [`b1dad7d_program`].
 pub const NO_B1DAD7D_PROGRAM: &str =
     "KVNODE_B1DAD7D is not set: set it to the output of `scripts/previous b1dad7d`";

@@ -308,6 +308,8 @@ impl Large {
             | PeerMessage::SnapshotTaking { .. }
             | PeerMessage::Destroy { .. }
             | PeerMessage::Destroyed { .. }
+            | PeerMessage::InstallationRequest { .. }
+            | PeerMessage::Installation { .. }
             | PeerMessage::Orphan { .. } => ("others", 32),
         }
     }

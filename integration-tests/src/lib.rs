@@ -11,6 +11,7 @@
 //! which [`linearizability`] puts together.
 
 pub mod absence;
+pub mod background;
 pub mod browser;
 pub mod caller;
 pub mod capacity;

@@ -25,6 +25,22 @@ pub const RING_HISTORY_PATH: &str = "/v1/admin/ring";
 /// Path of [`PartitionStatsList`].
 pub const PARTITIONS_PATH: &str = "/v1/admin/partitions";
 
+/// Path of [`Usage`].
+pub const USAGE_PATH: &str = "/v1/admin/usage";
+
+/// The response to `GET /v1/admin/usage`: how much the cluster stores. Each partition is counted
+/// once, and the numbers are estimates.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Usage {
+    /// Number of keys.
+    pub keys: u64,
+    /// Bytes of keys and values, before compression and replication.
+    pub bytes: u64,
+    /// Number of partitions that are not counted, because none of their replicas responded.
+    pub partitions_missing: u32,
+}
+
 /// A node's progress towards serving requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -91,7 +107,7 @@ pub struct NodeInfo {
     pub replicas: Option<Vec<ReplicaInfo>>,
     /// Bytes of Raft logs on disk.
     pub log_bytes: u64,
-    /// Bytes of data on disk.
+    /// Estimated bytes that the node's replicas take on disk, including unflushed writes.
     pub data_bytes: u64,
     /// Whether the last disk probe completed in time.
     pub disk_ok: bool,

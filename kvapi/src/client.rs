@@ -30,6 +30,7 @@ mod pool;
 mod scan;
 mod security;
 mod watch;
+mod watch_status;
 mod writes;
 
 use std::collections::HashMap;
@@ -54,7 +55,8 @@ pub use operations::RING_PATH;
 pub use routes::RouteTable;
 pub use scan::{ListedKey, ScanOptions};
 pub use security::{ClientCredentials, Security, SecurityError};
-pub use watch::{WatchOptions, Watched};
+pub use watch::{Watch, WatchOptions, Watched};
+pub use watch_status::WatchStatus;
 
 use near::NearCache;
 use pool::NodePool;

@@ -46,8 +46,8 @@ pub use admin::{
 pub use client::{
     AnswerMeta, Client, ClientCredentials, ClientError, ClientOptions, Endpoint, EndpointError,
     ErrorKind, GetAnswer, GetOptions, IncrementOptions, ListedKey, NearCacheOptions, PutOptions,
-    RouteTable, Routing, ScanOptions, Scheme, Security, SecurityError, Value, WatchOptions,
-    Watched, WriteAnswer,
+    RouteTable, Routing, ScanOptions, Scheme, Security, SecurityError, Value, Watch, WatchOptions,
+    WatchStatus, Watched, WriteAnswer,
 };
 pub use headers::{
     ConditionError, Consistency, KnownVersions, Precondition, ReadCondition, RouteMode,

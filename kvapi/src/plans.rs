@@ -33,6 +33,8 @@ pub const MIGRATIONS_PATH: &str = "/v1/admin/migrations";
 pub const WHY_PATH: &str = "/v1/admin/migrations/why";
 /// Path of [`PlanActionRequest`].
 pub const ORDER_PATH: &str = "/v1/admin/migrations/order";
+/// Path of the check whether a rollback would be accepted: `GET ...?plan=N`.
+pub const ROLLBACK_CHECK_PATH: &str = "/v1/admin/migrations/rollback-check";
 /// Path of [`ClusterSettings`] and [`SettingsRequest`].
 pub const SETTINGS_PATH: &str = "/v1/admin/settings";
 
@@ -157,16 +159,16 @@ pub struct PlanPreview {
     /// Nodes that did not report their sizes. The byte estimates may be too low, and their free
     /// space is unchecked.
     pub silent: Vec<String>,
-    /// Estimated seconds until the new ring is in use: transfers at the current throttle,
+    /// Estimated seconds until the new ring is in use: transfers at the current throttle and client load,
     /// verification and publication. Absent if the throttle is 0.
     pub seconds_at_throttle: Option<u64>,
     /// Transfers by source and target.
     pub flows: Vec<Flow>,
     /// What each node gains and loses.
     pub nodes: Vec<NodeChange>,
-    /// Balance and fault tolerance before the plan.
+    /// Balance before the plan, and the fault tolerance of the replicas that are up.
     pub before: Achieved,
-    /// Balance and fault tolerance after the plan.
+    /// Balance after the plan, and the fault tolerance if the nodes that are down stay down.
     pub after: Achieved,
     /// Warnings to review before applying the plan.
     pub warnings: Vec<Remark>,
@@ -345,12 +347,12 @@ pub struct PlanRecord {
     pub copies_min: u64,
     /// Bytes copied so far.
     pub bytes_done: u64,
-    /// Total size of all transfers in bytes. Transfers that have not started are assumed to be as
-    /// large as the others.
+    /// Total size of all transfers in bytes. The sizes of unfinished transfers are estimates.
     pub bytes_total: u64,
-    /// Current transfer rate in bytes per second.
+    /// Recent transfer rate in bytes per second.
     pub bytes_per_second: u64,
-    /// Estimated milliseconds until all transfers finish; absent while no data is being transferred.
+    /// Estimated milliseconds until the ring is published, and after that until the new owners are
+    /// verified. Absent while the plan is paused or blocked, or its speed is not known yet.
     pub eta_ms: Option<u64>,
     /// The checks that must pass before the plan is finished.
     pub signals: Option<SignalsRecord>,
@@ -531,7 +533,8 @@ pub struct PlanSummary {
     pub bytes_done: u64,
     /// Total size of all transfers in bytes, as far as known.
     pub bytes_total: u64,
-    /// Estimated milliseconds until all transfers finish; absent while no data is being transferred.
+    /// Estimated milliseconds until the ring is published, and after that until the new owners are
+    /// verified. Absent while the plan is paused or blocked, or its speed is not known yet.
     pub eta_ms: Option<u64>,
     /// When the grace period ends, in Unix milliseconds.
     pub grace_ends_at: Option<u64>,

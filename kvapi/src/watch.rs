@@ -15,6 +15,10 @@ pub const KV_PARTIAL_RESUME: HeaderName = HeaderName::from_static("kv-partial-re
 /// the stream ends when the partition recovers.
 pub const KV_TOKEN_UNCHECKED: HeaderName = HeaderName::from_static("kv-token-unchecked");
 
+/// In a request: the longest time between two `progress` events, from 250 to 10,000 ms. A response with this header
+/// promises a `progress` event or a comment at that interval.
+pub const KV_PROGRESS_INTERVAL_MS: HeaderName = HeaderName::from_static("kv-progress-interval-ms");
+
 /// The type of an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
@@ -96,4 +100,20 @@ pub fn with_anchor(token: &str, anchor: Option<&str>) -> String {
 pub struct Progress {
     /// A resume token. Pass it to continue after the last event you received.
     pub token: String,
+}
+
+/// The other fields of a `progress` event: how fresh the stream is, according to the partitions' leaders.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Freshness {
+    /// The stream has reported every write that was acknowledged more than this many milliseconds before the node sent
+    /// the event. Null if no such bound is known yet.
+    pub age_ms: Option<u64>,
+    /// Milliseconds from the start of the stream until the node sent the event. It shows how long the event has waited
+    /// in buffers.
+    pub elapsed_ms: u64,
+    /// The partitions whose recent events may be missing.
+    pub behind: Vec<u32>,
+    /// The partitions in `behind` for which the node finds no leader.
+    pub unavailable: Vec<u32>,
 }

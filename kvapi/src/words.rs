@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use placement::NodeState;
 
-use crate::admin::{ClusterStatus, NodeStage, NodeStatus};
+use crate::admin::{ClusterStatus, NodeInfo, NodeStage, NodeStatus};
 use crate::kv::Health;
 use crate::plans::{Achieved, PlanPreview};
 
@@ -39,6 +39,15 @@ impl ClusterStatus {
     }
 }
 
+impl NodeInfo {
+    /// How full the node's file system is, in percent; `None` if its size is unknown.
+    #[must_use]
+    pub fn disk_used_percent(&self) -> Option<u64> {
+        let used = u128::from(self.disk_total.saturating_sub(self.disk_available));
+        (self.disk_total > 0).then(|| (100 * used).div_ceil(self.disk_total.into()) as u64)
+    }
+}
+
 impl NodeStatus {
     /// The node's membership state. If two nodes share a name, the new one is `replacement`.
     #[must_use]
@@ -63,7 +72,7 @@ impl Achieved {
             1 => "1 zone".to_owned(),
             zones => format!("{zones} zones"),
         };
-        format!("{} replicas in {zones}, {tolerates}", self.copies)
+        format!("{} in {zones}, {tolerates}", count(self.copies, "replica"))
     }
 }
 
@@ -78,7 +87,8 @@ impl PlanPreview {
             cautions.push(format!("no response from {names}, so the sizes above may be too low"));
             let holds_data =
                 |name: &String| self.nodes.iter().all(|it| it.node != *name || it.copies_after > 0);
-            if self.silent.iter().any(holds_data) {
+            // Nodes of 0.2.0 count configured replicas.
+            if self.before.survives_zone_loss && self.silent.iter().any(holds_data) {
                 cautions.push("redundancy is lower than shown until all nodes are up".to_owned());
             }
         }

@@ -12,7 +12,8 @@ use std::process::ExitCode;
 use model::{Bounds, Moves, Rule};
 
 /// What is looked at unless arguments say otherwise, one after another.
-const LARGE: [Bounds; 10] = [
+const LARGE: [Bounds; 11] = [
+    Bounds { plans: 2, wrong_copies: 1, ..Bounds::NOTHING },
     Bounds { plans: 2, stops: 2, ..Bounds::NOTHING },
     Bounds { plans: 2, stops: 1, losses: 1, ..Bounds::NOTHING },
     Bounds { plans: 2, losses: 2, ..Bounds::NOTHING },
@@ -25,9 +26,10 @@ const LARGE: [Bounds; 10] = [
     Bounds { plans: 2, losses: 2, writes: 1, ..Bounds::NOTHING },
 ];
 
-const RULES: [Rule; 26] = [
+const RULES: [Rule; 27] = [
     Rule::TargetsAreLearners,
     Rule::CopiesAreCompared,
+    Rule::GenerationsAreChecked,
     Rule::MismatchAborts,
     Rule::StayingVotersAreHealthy,
     Rule::LagIsCheckedAgain,

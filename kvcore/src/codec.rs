@@ -7,13 +7,15 @@
 //! The level is the lowest one that has all fields that the value makes use of ([`Since`]). So programs of
 //! that level read it, and write the same bytes.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::fmt;
 
 use bytes::Bytes;
+pub use migration::since::Since;
+use migration::since::at_level;
 use placement::{RingSnapshot, SnapshotError};
 use serde::de::{DeserializeOwned, Error, Visitor};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserializer, Serialize};
 use thiserror::Error;
 
 use crate::level::{Level, UnsupportedLevel};
@@ -49,60 +51,6 @@ fn configuration() -> impl bincode::config::Config {
         .with_little_endian()
         .with_fixed_int_encoding()
         .with_limit::<DECODE_BYTES_MAX>()
-}
-
-/// A field that a type has since a level: `#[serde(with = "Since::<2>")]`.
-///
-/// Values of earlier levels lack it and have its default. As long as a value has the default, it is written
-/// without the field.
-pub struct Since<const LEVEL: u8>;
-
-thread_local! {
-    /// The level of the value that is being written or read, and the highest that one of its fields wants.
-    static LEVELS: Cell<(u8, u8)> = const { Cell::new((Level::FIRST.get(), Level::FIRST.get())) };
-}
-
-impl<const LEVEL: u8> Since<LEVEL> {
-    /// Writes the field, or nothing.
-    ///
-    /// # Errors
-    /// The serializer's.
-    pub fn serialize<T, S>(field: &T, serializer: S) -> Result<S::Ok, S::Error>
-    where
-        T: Serialize + Default + PartialEq,
-        S: Serializer,
-    {
-        let (level, wanted) = LEVELS.get();
-        if level >= LEVEL {
-            return field.serialize(serializer);
-        }
-        if *field != T::default() {
-            LEVELS.set((level, wanted.max(LEVEL)));
-        }
-        serializer.serialize_unit()
-    }
-
-    /// Reads the field, if the value has it.
-    ///
-    /// # Errors
-    /// The deserializer's.
-    pub fn deserialize<'de, T, D>(deserializer: D) -> Result<T, D::Error>
-    where
-        T: Deserialize<'de> + Default,
-        D: Deserializer<'de>,
-    {
-        if LEVELS.get().0 >= LEVEL {
-            return T::deserialize(deserializer);
-        }
-        <()>::deserialize(deserializer).map(|()| T::default())
-    }
-}
-
-/// Runs `work` on a value of this level. Returns the highest level that a field wanted, too.
-fn at_level<T>(level: u8, work: impl FnOnce() -> T) -> (T, u8) {
-    let outer = LEVELS.replace((level, level));
-    let done = work();
-    (done, LEVELS.replace(outer).1)
 }
 
 /// Encodes a value.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use migration::Observed;
+use migration::{Installation, Observed};
 use placement::{Epoch, PartitionId};
 use raft::eraftpb::{Entry, Message, MessageType};
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use crate::cluster::{ClusterState, ViewChange};
 use crate::codec::Since;
 use crate::flow::Load;
 use crate::flow::log_space::LogPressure;
-use crate::ids::{GroupId, LogIndex, ReplicaId, Revision, Term};
+use crate::ids::{Generation, GroupId, LogIndex, ReplicaId, Revision, Term};
 use crate::outline::Outline;
 use crate::partition::PartitionDigest;
 use crate::shards::{ShardId, Shards};
@@ -80,6 +80,8 @@ pub enum PeerMessage {
         index: LogIndex,
         /// The digest; none if the data cannot be read.
         digest: Option<Box<PartitionDigest>>,
+        /// The data that it is of.
+        generation: DigestGeneration,
     },
     /// A replica that the receiver holds was removed by a committed change: its data goes.
     Destroy {
@@ -136,7 +138,23 @@ pub enum PeerMessage {
     SleepHeartbeat(SleepHeartbeat),
     /// The response to it. Since feature level 10.
     SleepResponse(SleepResponse),
+    /// A leader requests the installation of the receiver's replica. Since feature level 14.
+    InstallationRequest {
+        /// The group.
+        group: GroupId,
+    },
+    /// The response to it. Since feature level 14.
+    Installation {
+        /// The group.
+        group: GroupId,
+        /// The sender's replica.
+        installation: Installation,
+    },
 }
+
+/// The generation from which a digest was computed. None below feature level 14.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DigestGeneration(#[serde(with = "Since::<14>")] pub Option<Generation>);
 
 /// Appends with more bytes than this give way to smaller ones when memory is short.
 pub const LARGE_APPEND_BYTES: usize = 64 << 10;

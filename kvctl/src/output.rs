@@ -13,7 +13,8 @@ use crate::exit::{Exit, Failure};
 use crate::interrupts::Interrupts;
 use crate::terminal;
 pub use table::{
-    alarming, fitting_table, fitting_text_table, key_cell, sentence_table, whole_table, width,
+    alarming, fitting_table, fitting_text_table, hidden_key_cell, key_cell, sentence_table,
+    whole_table, width,
 };
 
 /// Form of the data on stdout.
@@ -102,6 +103,11 @@ pub fn unbroken_entry(label: &str, text: &str) -> String {
         Some(_) => entry(label, text),
         None => format!("{label:<width$}{text}\n", width = ENTRY_INDENT),
     }
+}
+
+/// The bytes of a key that a response has as text or in base64.
+pub fn key_of(text: Option<&str>, base64: Option<&str>) -> Option<Vec<u8>> {
+    text.map(|text| text.as_bytes().to_vec()).or_else(|| kvapi::batch::decode_base64(base64?))
 }
 
 /// Text in red, where colours are wanted.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use kvcore::cluster::{ClusterState, NodeRecord};
 use kvcore::{GroupId, Revision, Time, settings};
+use migration::{Estimate, Meter, Plan};
 use placement::{Epoch, NodeId, NodeName, PartitionId, Ring};
 use tokio::sync::watch;
 
@@ -21,6 +22,8 @@ pub struct View {
     pub state: Arc<ClusterState>,
     /// Its ring, ready for lookups.
     pub ring: Arc<Ring>,
+    /// The progress of the open plans, over this and the earlier views.
+    meters: Vec<Meter>,
 }
 
 impl View {
@@ -28,15 +31,23 @@ impl View {
     #[must_use]
     pub fn new(state: Arc<ClusterState>) -> Self {
         let ring = Arc::new(Ring::new(Arc::new(state.ring.clone())));
-        Self { state, ring }
+        Self { meters: measure(&[], &state), state, ring }
     }
 
     /// The view after this one. Most have the same ring, which is evaluated once.
     fn followed_by(&self, state: Arc<ClusterState>) -> Self {
-        match state.ring.checksum() == self.state.ring.checksum() {
-            true => Self { state, ring: Arc::clone(&self.ring) },
-            false => Self::new(state),
-        }
+        let ring = match state.ring.checksum() == self.state.ring.checksum() {
+            true => Arc::clone(&self.ring),
+            false => Arc::new(Ring::new(Arc::new(state.ring.clone()))),
+        };
+        Self { meters: measure(&self.meters, &state), state, ring }
+    }
+
+    /// The current rate of a plan, and the time left.
+    #[must_use]
+    pub fn estimate(&self, plan: &Plan) -> Estimate {
+        let meter = self.meters.iter().find(|meter| meter.plan() == plan.id);
+        meter.map(|meter| meter.estimate(now_ms())).unwrap_or_default()
     }
 
     /// The epoch in force.
@@ -61,6 +72,21 @@ impl View {
     pub fn owners(&self, partition: PartitionId) -> impl ExactSizeIterator<Item = NodeId> + '_ {
         self.ring.owner_ids(partition)
     }
+}
+
+fn measure(meters: &[Meter], state: &ClusterState) -> Vec<Meter> {
+    let measure = |plan: &Plan| {
+        let throttle = state.settings.copy_rate(&plan.changes);
+        match meters.iter().find(|meter| meter.plan() == plan.id) {
+            Some(meter) => meter.observe(plan, throttle, now_ms()),
+            None => Meter::new(plan, throttle, now_ms()),
+        }
+    };
+    state.plans.iter().filter(|plan| !plan.is_over()).map(measure).collect()
+}
+
+fn now_ms() -> u64 {
+    clock::now().as_nanos() / 1_000_000
 }
 
 /// Shared access to the view in force. Cheap to clone.

@@ -10,6 +10,8 @@ use crate::ids::{LogIndex, Member, ReplicaId};
 use crate::moves::Move;
 use crate::observed::{CopyTrouble, Follower, Observed, Verification};
 use crate::reconcile::LAG_MAX;
+use crate::rollback::{Reuse, is_reused_gate_refuted, reuse};
+use crate::since::Since;
 use crate::stage::{AbortReason, Obstacle, Stage, Step, Transition};
 
 /// How a copy does, as last recorded.
@@ -46,6 +48,9 @@ pub struct Advance {
     pub after_swap: Option<Gate>,
     /// The replica of a move that was given up is destroyed.
     pub residue_gone: bool,
+    /// With `gate`: the generation in which the replica that goes has agreed.
+    #[serde(with = "Since::<14>")]
+    pub lose_generation: Option<u64>,
 }
 
 impl Advance {
@@ -130,6 +135,13 @@ fn catching_up(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> 
     if is_lost(subject, observed) {
         return Advance::to(Transition::Lost);
     }
+    if let Reuse::Yes(gate) = reuse(subject, observed) {
+        return match must_agree(subject, standing.staying).all(|id| observed.is_close(id, LAG_MAX))
+        {
+            true => Advance { gate: Some(gate), ..Advance::to(Transition::Verified) },
+            false => Advance::default(),
+        };
+    }
     let (Some(watermark), Some(verification)) = (subject.watermark, &observed.verification) else {
         return Advance::default();
     };
@@ -139,13 +151,17 @@ fn catching_up(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> 
             let reason = AbortReason::Mismatch { node: member.node, range: range.clone() };
             Advance::to(Transition::Abort(reason))
         }
-        Verification::Agreed { index, digest, replicas } => {
+        Verification::Agreed { index, digest, replicas, generations } => {
+            let is_leaving = |id: &ReplicaId| subject.lose.is_some_and(|lose| lose.replica == *id);
+            let leaving =
+                generations.iter().find(|(id, _)| is_leaving(id) && replicas.contains(id));
             let asked = must_agree(subject, standing.staying).all(|id| replicas.contains(&id));
             let fresh = *index >= watermark && *index >= observed.changed_at;
             let close = subject.gain.is_none_or(|it| observed.is_close(it.replica, LAG_MAX));
             match asked && fresh && close {
                 true => Advance {
                     gate: Some(Gate { index: *index, digest: *digest }),
+                    lose_generation: leaving.map(|(_, generation)| *generation),
                     ..Advance::to(Transition::Verified)
                 },
                 false => Advance::default(),
@@ -188,7 +204,8 @@ pub fn verification_wanted(
                 gain.replica == observed.leader
                     || observed.follower(gain.replica).is_some_and(|it| it.matched >= watermark)
             };
-            subject.gain.is_none_or(applied)
+            reuse(subject, observed) == Reuse::No
+                && subject.gain.is_none_or(applied)
                 && must_agree(subject, staying).all(close)
                 && !known(watermark, must_agree(subject, staying).collect())
         }
@@ -211,7 +228,7 @@ fn verified(subject: &Move, observed: &Observed) -> Advance {
         it.matched > LogIndex(0) && it.matched.get().saturating_add(LAG_MAX) < observed.last.get()
     };
     let behind = subject.gain.is_some_and(|it| observed.follower(it.replica).is_some_and(lags));
-    match behind {
+    match behind || is_reused_gate_refuted(subject, observed) {
         true => {
             Advance { watermark: Some(observed.committed), ..Advance::to(Transition::FellBehind) }
         }
@@ -239,7 +256,7 @@ fn serving(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> Adva
         return advance;
     }
     match &observed.verification {
-        Some(Verification::Agreed { index, digest, replicas })
+        Some(Verification::Agreed { index, digest, replicas, .. })
             if subject.after_swap.is_none()
                 && votes_as_owned(observed, standing.owners)
                 && *index >= observed.changed_at
@@ -292,7 +309,7 @@ fn block(
 }
 
 /// What the last comparison found wrong, unless the voters have changed since.
-fn mismatch(observed: &Observed) -> Option<Obstacle> {
+pub(crate) fn mismatch(observed: &Observed) -> Option<Obstacle> {
     match &observed.verification {
         Some(Verification::Differs { index, member, range }) if *index >= observed.changed_at => {
             Some(Obstacle::Mismatch { node: member.node, range: range.clone() })
@@ -369,9 +386,13 @@ fn progress(
     }
     let moved = copy.bytes_done.saturating_sub(known.bytes_done);
     // The total is an estimate until the transfer ends, and a transfer may start over. A new leader knows of none.
-    let (bytes_done, bytes_total) = match copy.bytes_total {
-        0 => (known.bytes_done, known.bytes_total),
-        total => (copy.bytes_done, total),
+    // The source's estimate omits unflushed writes, so it does not lower the plan's.
+    let is_installed = advance.transition == Some(Transition::Installed);
+    let (bytes_done, bytes_total) = match (copy.bytes_total, is_installed) {
+        (0, false) => (known.bytes_done, known.bytes_total),
+        (0, true) => (known.bytes_total, known.bytes_total),
+        (total, false) => (copy.bytes_done, total.max(known.bytes_total)),
+        (total, true) => (total, total),
     };
     let next = Progress {
         bytes_done: bytes_done.min(bytes_total),

@@ -30,7 +30,13 @@ impl Budget {
     pub fn shared(self, plan: &Plan) -> Self {
         let copied = plan.moves.iter().filter(|moved| moved.watermark.is_some());
         let largest = copied.map(|moved| moved.progress.bytes_total).max();
-        let fit = largest.map_or(1, |bytes| SHARED_BYTES_MAX / bytes.max(1));
+        largest.map_or(self, |bytes| self.for_size(bytes))
+    }
+
+    /// The budget for partitions of up to this size.
+    #[must_use]
+    pub fn for_size(self, bytes: u64) -> Self {
+        let fit = SHARED_BYTES_MAX / bytes.max(1);
         let fit = u32::try_from(fit).unwrap_or(u32::MAX).clamp(1, SHARED_MOVES_MAX);
         Self { moves_per_node: self.moves_per_node.saturating_mul(fit) }
     }

@@ -12,23 +12,28 @@
 
 mod advance;
 mod budget;
+mod estimate;
 mod gate;
 mod ids;
 mod moves;
 mod observed;
 mod plan;
 mod reconcile;
+mod rollback;
+pub mod since;
 mod stage;
 mod why;
 
 pub use advance::{Advance, Progress, Standing, next_advance, verification_wanted};
 pub use budget::{Budget, admit};
+pub use estimate::{Estimate, Meter, transferred_bytes};
 pub use gate::{Gate, PublishObstacle, RetireObstacle, may_publish, may_retire};
 pub use ids::{LogIndex, Member, PlanId, ReplicaId};
 pub use moves::{Move, MoveId};
-pub use observed::{Copy, CopyTrouble, Follower, Observed, Verification};
+pub use observed::{Copy, CopyTrouble, Follower, Installation, Observed, Verification};
 pub use plan::{Phase, Plan, PlanKind, Signals};
 pub use reconcile::{ChangeObstacle, Desired, GroupStep, LAG_MAX, Next, reconcile};
+pub use rollback::{EarlierGate, installation_wanted};
 pub use stage::{AbortReason, Obstacle, OutOfOrder, Stage, Step, Transition};
 pub use why::{Explanation, WayOut, during_grace, readable_bytes, why};
 

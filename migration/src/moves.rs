@@ -6,7 +6,9 @@ use serde::{Deserialize, Serialize};
 use crate::advance::{Advance, Progress};
 use crate::gate::Gate;
 use crate::ids::{LogIndex, Member, PlanId};
-use crate::stage::{OutOfOrder, Stage, Step};
+use crate::rollback::EarlierGate;
+use crate::since::Since;
+use crate::stage::{Obstacle, OutOfOrder, Stage, Step, Transition};
 
 /// Names a move for all time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -43,6 +45,12 @@ pub struct Move {
     pub after_swap: Option<Gate>,
     /// The replica of a move that was given up, until its data is destroyed.
     pub residue: Option<Member>,
+    /// The generation in which the replica that goes agreed at `gate`, if it was compared.
+    #[serde(with = "Since::<14>")]
+    pub lose_generation: Option<u64>,
+    /// Only in a rollback: the gate at which the replica that comes back agreed before it left.
+    #[serde(with = "Since::<14>")]
+    pub earlier_gate: Option<EarlierGate>,
 }
 
 impl Move {
@@ -66,6 +74,8 @@ impl Move {
             gate: None,
             after_swap: None,
             residue: None,
+            lose_generation: None,
+            earlier_gate: None,
         }
     }
 
@@ -80,6 +90,12 @@ impl Move {
     ) -> Self {
         let stage = Stage::Running(Step::Copying);
         Self { stage, ..Self::new(partition, Some(gain), lose, now_ms) }
+    }
+
+    /// The gate at which the replica that goes agreed, for a rollback that returns to it.
+    #[must_use]
+    pub fn gate_of_old_replica(&self) -> Option<EarlierGate> {
+        Some(EarlierGate { gate: self.gate?, generation: self.lose_generation? })
     }
 
     /// Whether its copy is made only now that the ring is published: before, the partition had no majority.
@@ -143,7 +159,13 @@ impl Move {
             self.progress = progress.clone();
         }
         self.watermark = advance.watermark.or(self.watermark);
-        self.gate = advance.gate.or(self.gate);
+        if advance.gate.is_some() {
+            (self.gate, self.lose_generation) = (advance.gate, advance.lose_generation);
+        }
+        // The leader forgets a mismatch once the voters agree, which says nothing about the old replica.
+        if matches!(advance.transition, Some(Transition::Block(Obstacle::Mismatch { .. }))) {
+            self.lose_generation = None;
+        }
         self.after_swap = advance.after_swap.or(self.after_swap);
         if advance.residue_gone {
             self.residue = None;
@@ -154,6 +176,8 @@ impl Move {
     /// All replicas of the partition begin anew from the one that is left: a copy is made and compared again.
     pub fn begin_anew(&mut self, now_ms: u64) {
         let Some(step) = self.stage.step() else { return };
+        // The survivor may lack entries that were compared.
+        (self.lose_generation, self.earlier_gate) = (None, None);
         let is_copy = matches!(step, Step::CatchingUp | Step::Verified) && self.gain.is_some();
         self.stage = Stage::Running(if is_copy { Step::Copying } else { step });
         self.since_ms = now_ms;
@@ -165,9 +189,11 @@ impl Move {
         match (&self.stage, was) {
             (Stage::Running(Step::Copying), Some(_)) => {
                 self.watermark = None;
-                self.gate = None;
+                (self.gate, self.lose_generation) = (None, None);
             }
-            (Stage::Running(Step::CatchingUp), Some(Step::Verified)) => self.gate = None,
+            (Stage::Running(Step::CatchingUp), Some(Step::Verified)) => {
+                (self.gate, self.lose_generation) = (None, None);
+            }
             (Stage::Aborted(_), Some(step)) if step != Step::Pending => self.residue = self.gain,
             _ => {}
         }

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{LogIndex, Member, ReplicaId};
+use crate::since::Since;
 
 /// A group as its leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +28,23 @@ pub struct Observed {
     pub verification: Option<Verification>,
     /// Replicas outside the configuration whose data is destroyed.
     pub gone: Vec<ReplicaId>,
+    /// What the replicas that a rollback returns to have reported to this leader.
+    #[serde(with = "Since::<14>")]
+    pub installations: Vec<Installation>,
+    /// Whether a comparison or a scrub, under any leader, has found a difference that is not repaired.
+    #[serde(with = "Since::<14>")]
+    pub is_mismatch_known: bool,
+}
+
+/// The data that a replica has installed, and how far it has applied the log to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Installation {
+    /// The replica.
+    pub replica: ReplicaId,
+    /// Its generation, which changes whenever it installs a snapshot.
+    pub generation: u64,
+    /// The last entry that it has applied.
+    pub applied: LogIndex,
 }
 
 /// A follower as its leader sees it.
@@ -91,6 +109,9 @@ pub enum Verification {
         digest: u128,
         /// Who was asked.
         replicas: Vec<ReplicaId>,
+        /// The generations that were compared.
+        #[serde(with = "Since::<14>")]
+        generations: Vec<(ReplicaId, u64)>,
     },
     /// One differs from the leader.
     Differs {

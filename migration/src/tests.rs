@@ -1,5 +1,7 @@
 mod bench;
+mod estimates;
 mod properties;
 mod reports;
+mod rollbacks;
 mod scenarios;
 mod table;

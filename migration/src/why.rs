@@ -140,9 +140,8 @@ fn blocked(
         Obstacle::Mismatch { node, range } => {
             let node = name(*node);
             let reason = format!("the replica on {node} differs in {range}");
-            let command =
-                if is_open(WayOut::Rollback) { "kvctl migrate rollback" } else { "kvctl scrub" };
-            (reason, Some(command.to_owned()))
+            // A rollback would abort at its gate.
+            (reason, Some("kvctl scrub".to_owned()))
         }
         Obstacle::NoMajority => {
             let reason =
@@ -195,6 +194,9 @@ fn running(
                 });
             }
             (reason, None)
+        }
+        Step::CatchingUp if subject.earlier_gate.is_some() => {
+            (format!("{target} is catching up"), None)
         }
         Step::CatchingUp => (
             format!("{target} is catching up and will then be compared with the other replicas"),

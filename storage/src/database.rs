@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -59,6 +60,8 @@ pub(super) struct Inner {
     pub(super) census: Mutex<Census>,
     /// Names of table files with a damaged block.
     pub(super) damaged: Mutex<BTreeSet<String>>,
+    /// Whether the last write or probe has failed for lack of space.
+    pub(super) is_out_of_space: AtomicBool,
     pub(super) directory: Directory,
 }
 
@@ -141,6 +144,7 @@ impl Database {
                 write_rate,
                 blobs: Blobs::new(directory.level()),
                 census: Mutex::default(),
+                is_out_of_space: AtomicBool::new(false),
                 damaged: Mutex::new(known_damage.clone()),
                 directory,
             }),

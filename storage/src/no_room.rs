@@ -5,6 +5,7 @@
 //! as much room as a full memtable takes.
 
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use rocksdb::WriteBatch;
@@ -34,7 +35,13 @@ impl Outage {
     /// does not resume although there is space.
     fn continues<T>(&mut self, database: &Database, result: &Result<T, StorageError>) -> bool {
         // Writers that follow the one that met the full disk get the second error.
-        if !result.as_ref().is_err_and(|it| it.is_out_of_space() || it.is_of_an_earlier_one()) {
+        let has_failed =
+            result.as_ref().is_err_and(|it| it.is_out_of_space() || it.is_of_an_earlier_one());
+        // Every write passes here, and most only read the flag.
+        if database.is_waiting_for_space() != has_failed {
+            database.inner.is_out_of_space.store(has_failed, Ordering::Relaxed);
+        }
+        if !has_failed {
             *self = Self::default();
             return false;
         }
@@ -54,6 +61,14 @@ impl Outage {
     pub fn probe(&mut self, database: &Database) {
         let probed = database.inner.db.write_opt(WriteBatch::default(), &options::probe());
         self.continues(database, &probed.map_err(StorageError::engine("probing the store")));
+    }
+}
+
+impl Database {
+    /// Whether writes are waiting because the disk has no free space at all.
+    #[must_use]
+    pub fn is_waiting_for_space(&self) -> bool {
+        self.inner.is_out_of_space.load(Ordering::Relaxed)
     }
 }
 

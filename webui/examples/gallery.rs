@@ -10,7 +10,7 @@ use placement::{
     key_hash,
 };
 use webui::{
-    Alarm, Cluster, Condition, Health, HotKey, HotKeys, Load, Located, Move, Node, Outcome,
+    Alarm, Cluster, Condition, Data, Health, HotKey, HotKeys, Load, Located, Move, Node, Outcome,
     Partition, Plan, Preview, Question, Served, Stage, Staged, Step, Traffic, Wait,
 };
 
@@ -119,6 +119,7 @@ fn cluster(ring: &Ring, count: u32) -> Cluster {
         at_risk: "nothing; all partitions stay available if any one node or zone fails".to_owned(),
         nodes,
         partitions,
+        data: Data { keys: 48_200_000, bytes: 61 << 30, partitions_missing: 0 },
         traffic: traffic(),
         hot_keys: hot_keys(),
         ..Cluster::default()
@@ -351,7 +352,7 @@ fn traffic() -> Traffic {
 fn hot_keys() -> HotKeys {
     let keys = |keys: &[(&[u8], f64)]| {
         let key = |(key, per_second): &(&[u8], f64)| HotKey {
-            key: key.to_vec(),
+            key: Some(key.to_vec()),
             per_second: *per_second,
         };
         keys.iter().map(key).collect()

@@ -46,7 +46,7 @@ fn place(cluster: &Cluster, located: &Located) -> Markup {
             }
         }
         @if leader.is_none() { p.trouble { "The partition has no leader." } }
-        code.command { "kvctl ring locate " (quoted(&key(located.key.as_bytes()))) }
+        code.command { "kvctl ring locate " (quoted(&key(located.key.as_bytes()).replace(r"\\", r"\"))) }
     }
 }
 
@@ -65,12 +65,24 @@ pub fn hot(cluster: &Cluster, question: &Question) -> Markup {
         section.panel #hot aria-labelledby="hot-title" {
             (heading("hot-title", "Hot keys", "kvctl hot"))
             @if keys.reads.is_empty() && keys.writes.is_empty() {
-                p.facts { "No key was accessed in the last minute." }
+                p.facts { "No key was hot in the last minute." }
             } @else {
                 (ranking("Most read", &keys.reads, question))
                 (ranking("Most written", &keys.writes, question))
             }
         }
+    }
+}
+
+fn name(hot: &HotKey, question: &Question) -> Markup {
+    let Some(bytes) = &hot.key else {
+        return html! { span.facts title="Your token may not read this key" { "(hidden)" } };
+    };
+    match std::str::from_utf8(bytes) {
+        Ok(text) if text.len() <= LINKED_MAX => {
+            html! { a href=(link(question.node.as_deref(), Some(text))) { (key(bytes)) } }
+        }
+        Ok(_) | Err(_) => html! { (key(bytes)) },
     }
 }
 
@@ -84,14 +96,7 @@ fn ranking(title: &str, keys: &[HotKey], question: &Question) -> Markup {
                     @for hot in keys {
                         tr {
                             td {
-                                @match std::str::from_utf8(&hot.key) {
-                                    Ok(text) if text.len() <= LINKED_MAX => {
-                                        a href=(link(question.node.as_deref(), Some(text))) {
-                                            (key(&hot.key))
-                                        }
-                                    }
-                                    _ => (key(&hot.key)),
-                                }
+                                (name(hot, question))
                                 @let width = format!("{:.1}%", hot.per_second * 100.0 / most);
                                 svg.bar width="100%" height="4" aria-hidden="true" {
                                     rect.follows width=(width) height="4" {}

@@ -27,7 +27,7 @@ mod page;
 
 pub use assets::{Asset, SCRIPT, STYLE};
 pub use model::{
-    Alarm, Cluster, Condition, Health, HotKey, HotKeys, Load, Located, Move, Node, Outcome,
+    Alarm, Cluster, Condition, Data, Health, HotKey, HotKeys, Load, Located, Move, Node, Outcome,
     Partition, Plan, Preview, Question, Served, Stage, Staged, Step, Traffic, Wait,
 };
 pub use page::Page;

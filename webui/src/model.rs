@@ -19,6 +19,8 @@ pub struct Cluster {
     pub at_risk: String,
     /// What to do; none if there is nothing to do.
     pub next_step: Option<String>,
+    /// How much it stores.
+    pub data: Data,
     /// What an operator should know.
     pub alarms: Vec<Alarm>,
     /// All nodes, by zone and name.
@@ -33,6 +35,17 @@ pub struct Cluster {
     pub traffic: Traffic,
     /// The keys that are used most.
     pub hot_keys: HotKeys,
+}
+
+/// Estimates of what a cluster stores, with each partition counted once.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Data {
+    /// Number of keys.
+    pub keys: u64,
+    /// Bytes of keys and values.
+    pub bytes: u64,
+    /// Partitions that no replica has reported.
+    pub partitions_missing: u32,
 }
 
 /// How a cluster is.
@@ -79,6 +92,15 @@ pub struct Node {
     pub client_address: String,
     /// Version of its program; empty if it does not tell.
     pub version: String,
+}
+
+impl Node {
+    /// How full its disk is, in percent.
+    #[must_use]
+    pub fn disk_used_percent(&self) -> Option<u64> {
+        let (free, total) = self.disk.filter(|(_, total)| *total > 0)?;
+        Some((100 * u128::from(total.saturating_sub(free))).div_ceil(total.into()) as u64)
+    }
 }
 
 /// Whether a node answers.
@@ -174,7 +196,7 @@ pub struct Plan {
     pub copied: (u64, u64),
     /// Bytes per second that are being copied.
     pub bytes_per_second: u64,
-    /// Milliseconds until everything is copied.
+    /// Milliseconds until its ring is published, and after that until the new owners are verified.
     pub left_ms: Option<u64>,
     /// What the plan as a whole waits for, and the command that takes it on.
     pub waits_for: Wait,
@@ -285,8 +307,8 @@ pub struct HotKeys {
 /// How often a key is used.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HotKey {
-    /// The key.
-    pub key: Vec<u8>,
+    /// The key; none if the visitor may not read it.
+    pub key: Option<Vec<u8>>,
     /// Times per second, at least.
     pub per_second: f64,
 }

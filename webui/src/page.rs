@@ -3,8 +3,8 @@
 use maud::{DOCTYPE, Markup, html};
 
 use crate::assets::{SCRIPT, STYLE};
-use crate::model::{Cluster, Condition, Question};
-use crate::words::sentence;
+use crate::model::{Cluster, Condition, Data, Question};
+use crate::words::{bytes, counted, sentence};
 use crate::{keys, nodes, plan, ring, traffic};
 
 /// Alarms that are shown.
@@ -153,6 +153,7 @@ fn verdict(cluster: &Cluster) -> Markup {
             dl {
                 dt { "At risk" } dd { (sentence(&cluster.at_risk)) }
                 dt { "Next step" } dd { (sentence(next_step)) }
+                dt { "Data" } dd { (data(cluster)) }
                 @for alarm in cluster.alarms.iter().take(ALARMS_MAX) {
                     dt.trouble { "Alarm" } dd { (alarm.code) ": " (sentence(&alarm.detail)) }
                 }
@@ -162,6 +163,23 @@ fn verdict(cluster: &Cluster) -> Markup {
             }
         }
     }
+}
+
+fn data(cluster: &Cluster) -> String {
+    let Data { keys, bytes: size, partitions_missing } = cluster.data;
+    let mut text = format!("about {} and {}", counted(keys, "key"), bytes(size));
+    if partitions_missing > 0 {
+        text.push_str(&format!(
+            ", without {}",
+            counted(partitions_missing.into(), "unreachable partition")
+        ));
+    }
+    let disks =
+        cluster.nodes.iter().filter_map(|node| Some((node.disk_used_percent()?, &node.name)));
+    if let Some((percent, name)) = disks.rev().max_by_key(|(percent, _)| *percent) {
+        text.push_str(&format!("; the fullest disk is {percent}% full ({name})"));
+    }
+    text
 }
 
 /// A shape for each condition, so that nobody depends on colours.

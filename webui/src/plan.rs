@@ -133,6 +133,10 @@ fn state(plan: &Plan, stage: Stage) -> String {
     let waits = plan.waits.iter().find(|it| it.stage == Some(stage));
     match waits {
         _ if stage == Stage::Copying && plan.bytes_per_second > 0 => speed(plan),
+        Some(wait) if stage == Stage::CatchingUp && plan.bytes_per_second == 0 => {
+            let left = plan.left_ms.map(|left| format!("; {} left", span(left)));
+            format!("{}{}", wait.reason, left.unwrap_or_default())
+        }
         Some(wait) => wait.reason.clone(),
         None => String::new(),
     }

@@ -43,7 +43,7 @@ fn nothing_that_others_chose_is_markup() {
     cluster.nodes.push(node);
     (cluster.available, cluster.at_risk, cluster.next_step) = (text(), text(), Some(text()));
     cluster.alarms = vec![Alarm { code: text(), detail: text() }];
-    let hot = vec![HotKey { key: EVIL.into(), per_second: 1.0 }];
+    let hot = vec![HotKey { key: Some(EVIL.into()), per_second: 1.0 }];
     cluster.hot_keys = HotKeys { reads: hot.clone(), writes: hot };
     cluster.traffic.silent = vec![text()];
     let wait = Wait { reason: text(), command: Some(text()), ..Wait::default() };

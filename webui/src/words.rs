@@ -19,8 +19,8 @@ pub fn grouped(number: u64) -> String {
 pub fn count(number: u64, thing: &str) -> (String, String) {
     let things = match (number, thing.strip_suffix('y')) {
         (1, _) => thing.to_owned(),
-        (_, Some(stem)) => format!("{stem}ies"),
-        (_, None) => format!("{thing}s"),
+        (_, Some(stem)) if !stem.ends_with(['a', 'e', 'o', 'u']) => format!("{stem}ies"),
+        _ => format!("{thing}s"),
     };
     (grouped(number), things)
 }
@@ -113,8 +113,9 @@ pub fn key(key: &[u8]) -> String {
     let mut text = String::new();
     for chunk in key.utf8_chunks() {
         for character in chunk.valid().chars() {
-            match character.is_control() || is_reordering(character) {
-                true => text.extend(character.escape_unicode()),
+            // As in the tables of `kvctl`.
+            match character.is_control() || character == '\\' || is_reordering(character) {
+                true => text.extend(character.escape_default()),
                 false => text.push(character),
             }
         }
@@ -184,15 +185,15 @@ mod tests {
         assert_eq!([900, 119_000, 120_001].map(span), ["1 s", "119 s", "3 min"]);
         assert_eq!([0.999, 1.0].map(percent), ["99%", "100%"]);
         assert_eq!(
-            [counted(1, "copy"), counted(2, "copy"), counted(0, "node")],
-            ["1 copy", "2 copies", "0 nodes"]
+            [counted(1, "copy"), counted(2, "copy"), counted(0, "key")],
+            ["1 copy", "2 copies", "0 keys"]
         );
     }
 
     #[test]
     fn a_key_shows_every_byte_and_cannot_pretend_to_be_another() {
         assert_eq!(key(b"user7/cart"), "user7/cart");
-        assert_eq!(key("größe\u{202e}\n".as_bytes()), "größe\\u{202e}\\u{a}");
+        assert_eq!(key("größe\u{202e}\n".as_bytes()), "größe\\u{202e}\\n");
         assert_eq!(key(b"a\xff"), "a\\xff");
         assert_eq!(key(&[b'a'; 4096]).chars().count(), 61);
         assert_eq!(link(Some("n1"), Some("a&b=ü c")), "?node=n1&key=a%26b%3D%C3%BC%20c");

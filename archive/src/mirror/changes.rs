@@ -2,14 +2,13 @@
 //! keys in batches.
 
 use std::collections::{BTreeMap, HashSet};
-use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt};
+use futures_util::StreamExt;
 use kvapi::watch::with_anchor;
-use kvapi::{Client, ClientError, WatchOptions, Watched};
+use kvapi::{Client, ClientError, Watch, WatchOptions, WatchStatus, Watched};
 use placement::key_hash;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
@@ -27,6 +26,7 @@ type Item = (Watched, Option<Arc<str>>);
 #[derive(Debug)]
 pub struct Changes {
     shared: Arc<Shared>,
+    status: WatchStatus,
     task: JoinHandle<()>,
 }
 
@@ -58,7 +58,7 @@ struct State {
 pub struct News {
     /// The keys.
     pub keys: HashSet<Bytes>,
-    /// When the first of them was heard of.
+    /// None of these changes was acknowledged before this time. None if the source has confirmed nothing yet.
     pub since: Option<Instant>,
     /// Once these keys are copied, a watch goes on with this token.
     pub token: Option<String>,
@@ -78,10 +78,11 @@ impl Changes {
         let shared = Arc::new(Shared::default());
         shared.state().token.clone_from(&from);
         let events =
-            client.watch_with_anchors(WatchOptions { from, all: true, ..WatchOptions::default() });
+            client.watch_with_status(WatchOptions { from, all: true, ..WatchOptions::default() });
         shared.state().last_hash = (!is_new).then_some(u64::MAX);
+        let status = events.status();
         let task = tokio::spawn(listen(Arc::clone(&shared), events));
-        let changes = Self { shared, task };
+        let changes = Self { shared, status, task };
         if is_new {
             // Whatever is read from here on, changes of it will be heard of.
             changes.caught_up().await;
@@ -93,6 +94,11 @@ impl Changes {
     /// A resume token that is valid only while the source has all changes that were heard of, copied or not.
     pub fn seen(&self) -> Option<String> {
         self.shared.state().seen()
+    }
+
+    /// How fresh the collected changes are.
+    pub fn status(&self) -> &WatchStatus {
+        &self.status
     }
 
     /// From now on, also keys up to this hash matter.
@@ -130,11 +136,11 @@ impl Changes {
     }
 }
 
-async fn listen(shared: Arc<Shared>, events: impl Stream<Item = Result<Item, ClientError>>) {
-    let mut events = pin!(events);
+async fn listen(shared: Arc<Shared>, mut events: Watch) {
+    let status = events.status();
     while let Some(watched) = events.next().await {
-        let is_token = matches!(watched, Ok((Watched::Token(_), _)));
-        let is_over = shared.state().note(watched);
+        let is_token = matches!(watched, Ok(Watched::Token(_)));
+        let is_over = shared.state().note(watched.map(|it| (it, events.anchor())), &status);
         if is_token || is_over {
             shared.is_caught_up.send_replace(true);
         }
@@ -160,7 +166,7 @@ impl State {
     }
 
     /// Notes what was heard. Returns whether it was the last thing.
-    fn note(&mut self, item: Result<Item, ClientError>) -> bool {
+    fn note(&mut self, item: Result<Item, ClientError>, status: &WatchStatus) -> bool {
         let watched = item.map(|(watched, anchor)| {
             if watched != Watched::Restarted {
                 self.anchor = anchor;
@@ -172,7 +178,10 @@ impl State {
                 Watched::Put { key, .. } | Watched::Removed { key, .. } | Watched::Touched { key },
             ) => {
                 if self.last_hash.is_some_and(|last| key_hash(&key) <= last) {
-                    self.news.since.get_or_insert_with(Instant::now);
+                    if self.news.keys.is_empty() {
+                        self.news.since =
+                            status.age().and_then(|age| Instant::now().checked_sub(age));
+                    }
                     self.news.keys.insert(key);
                 }
             }

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use backup::{Content, Item};
 use bytes::Bytes;
-use kvapi::{Client, GetOptions, Precondition, ProblemCode, PutOptions};
+use kvapi::{Client, ErrorKind, GetOptions, Precondition, ProblemCode, PutOptions};
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::{Mirror, Side};
 use crate::Error;
@@ -19,6 +19,7 @@ use crate::restore::{reject_unfinished_restore, require_empty};
 pub const KEY: &str = kvapi::claim::MIRROR_KEY;
 /// How often it is renewed.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How a source loses writes.
 const RECOVERED: &str = "recovered from a lost majority";
 const RESTORED: &str = "restored from disk snapshots";
@@ -213,15 +214,39 @@ impl Claim {
         serde_json::to_vec(&self.marker).expect("it has only strings").into()
     }
 
+    /// Writes the key, and waits through an outage of the cluster.
     async fn put(&mut self, precondition: Precondition) -> Result<(), Error> {
         let options = PutOptions { precondition, ..PutOptions::default() };
-        let put = self.client.put(KEY.as_bytes(), self.value(), &options).await;
-        let response = put.map_err(|error| match error.problem().map(|problem| problem.code) {
-            Some(ProblemCode::PreconditionFailed) => self.taken(),
-            _ => error.into(),
-        })?;
-        self.version = response.version.unwrap_or_default();
-        Ok(())
+        let mut may_be_applied = false;
+        loop {
+            let error = match self.client.put(KEY.as_bytes(), self.value(), &options).await {
+                Ok(response) => {
+                    self.version = response.version.unwrap_or_default();
+                    return Ok(());
+                }
+                Err(error) => error,
+            };
+            let error = match error.problem().map(|problem| problem.code) {
+                Some(ProblemCode::PreconditionFailed) if may_be_applied => {
+                    match found(&self.client).await {
+                        Ok(Some((marker, version))) if marker.run == self.marker.run => {
+                            self.version = version;
+                            return Ok(());
+                        }
+                        Ok(_) => self.taken(),
+                        Err(error) => error,
+                    }
+                }
+                Some(ProblemCode::PreconditionFailed) => self.taken(),
+                _ => error.into(),
+            };
+            match error.kind {
+                ErrorKind::OutcomeUnknown => may_be_applied = true,
+                ErrorKind::Unavailable => {}
+                _ => return Err(error),
+            }
+            sleep(RETRY_PAUSE).await;
+        }
     }
 }
 

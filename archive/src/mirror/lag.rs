@@ -1,49 +1,123 @@
 //! Tracks the replication lag and reports it periodically.
+//!
+//! The lag counts from the last time that the source's leaders have confirmed. A silent source is not up to date.
 
+use std::pin::Pin;
 use std::time::Duration;
 
 use kvapi::words;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// How often that is told.
+use crate::Observer;
+
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// With an older confirmation, the mirror does not call itself up to date.
+const UP_TO_DATE_AGE_MAX: Duration = Duration::from_secs(6);
 
-/// How far the mirror was behind since that was last told.
+/// A report waits this long for the changes that are being copied.
+const STALLED_AFTER: Duration = Duration::from_secs(2);
+
+/// How far the mirror was behind since the last report.
 #[derive(Debug)]
 pub struct Lag {
-    copied: usize,
-    longest: Duration,
+    copied: u64,
+    /// The longest delay of a copied change; none if one of the delays has no bound.
+    longest: Option<Duration>,
+    /// All writes that were acknowledged before this time are copied.
+    complete_at: Option<std::time::Instant>,
     report_at: Instant,
 }
 
 impl Lag {
     /// Nothing is copied yet.
     pub fn new() -> Self {
-        Self { copied: 0, longest: Duration::ZERO, report_at: Instant::now() + REPORT_INTERVAL }
+        Self {
+            copied: 0,
+            longest: Some(Duration::ZERO),
+            complete_at: None,
+            report_at: Instant::now() + REPORT_INTERVAL,
+        }
     }
 
-    /// So many keys were copied, of which the first one was heard of at this time.
-    pub fn note(&mut self, copied: usize, since: Option<std::time::Instant>) {
-        self.copied += copied;
-        let behind = since.map(|since| since.elapsed()).unwrap_or_default();
-        self.longest = self.longest.max(behind);
+    /// Records copied changes, none of which was acknowledged before `since`. They include all until `complete_at`.
+    pub fn note(
+        &mut self,
+        copied: usize,
+        since: Option<std::time::Instant>,
+        complete_at: Option<std::time::Instant>,
+    ) {
+        self.complete_at = complete_at;
+        if copied > 0 {
+            self.copied += copied as u64;
+            self.longest =
+                self.longest.zip(since).map(|(longest, since)| longest.max(since.elapsed()));
+        }
     }
 
-    /// Waits until there is something to tell.
+    /// Waits until a report is due.
     pub async fn wait(&self) {
         sleep_until(self.report_at).await;
     }
 
-    /// Describes the lag, and starts a new interval.
-    pub fn take_report(&mut self) -> String {
-        let (copied, behind) = (self.copied as u64, self.longest.as_secs_f64());
-        *self = Self::new();
-        match copied {
-            0 => "following: up to date".to_owned(),
-            copied => format!(
-                "following: up to {behind:.1} s behind, {} replicated",
-                words::count(copied, "change")
-            ),
+    /// Runs work that waits for a cluster, and reports the lag while it does.
+    pub async fn report_during<T>(
+        &mut self,
+        mut work: Pin<Box<impl Future<Output = T>>>,
+        observer: &dyn Observer,
+    ) -> T {
+        loop {
+            let due = self.report_at.max(Instant::now() + STALLED_AFTER);
+            if let Ok(done) = timeout_at(due, &mut work).await {
+                return done;
+            }
+            let lag = match self.complete_at {
+                Some(at) => format!("up to {:.1} s behind", at.elapsed().as_secs_f64()),
+                None => "lag unknown".to_owned(),
+            };
+            observer.note(&format!("following: {lag}, still copying"));
+            self.report_at = Instant::now() + REPORT_INTERVAL;
         }
+    }
+
+    /// Describes the lag, and starts a new interval. `age` and `problem` are those of the watch, whose changes must all
+    /// have been copied.
+    pub fn take_report(&mut self, age: Option<Duration>, problem: Option<String>) -> String {
+        let next = Self { complete_at: self.complete_at, ..Self::new() };
+        let Self { copied, longest, .. } = std::mem::replace(self, next);
+        let seconds = |time: Duration| format!("{:.1} s", time.as_secs_f64());
+        let lag = match (age, longest) {
+            (Some(age), _) if problem.is_none() && copied == 0 && age < UP_TO_DATE_AGE_MAX => {
+                return format!("following: up to date as of {} ago", seconds(age));
+            }
+            (Some(age), Some(longest)) => format!("up to {} behind", seconds(age.max(longest))),
+            (Some(age), None) => format!("catching up, now up to {} behind", seconds(age)),
+            (None, _) => "lag unknown".to_owned(),
+        };
+        let cause = match (problem, age) {
+            (Some(problem), _) => format!("; in the source, {problem}"),
+            (None, None) => {
+                "; the source has confirmed nothing yet, or runs release 0.2.0".to_owned()
+            }
+            (None, Some(_)) => String::new(),
+        };
+        format!("following: {lag}, {} replicated{cause}", words::count(copied, "change"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_quiet_mirror_is_up_to_date_only_with_a_recent_confirmation() {
+        let report = |age: Option<u64>, problem: Option<&str>| {
+            Lag::new().take_report(age.map(Duration::from_secs), problem.map(str::to_owned))
+        };
+        assert_eq!(report(Some(1), None), "following: up to date as of 1.0 s ago");
+        assert_eq!(report(Some(40), None), "following: up to 40.0 s behind, 0 changes replicated");
+        assert!(report(None, None).starts_with("following: lag unknown"));
+        assert!(
+            report(Some(5), Some("no leader")).ends_with("replicated; in the source, no leader")
+        );
     }
 }

@@ -131,9 +131,9 @@ def test_requests_of_one_session_lose_no_change_and_end_it_for_good(
         assert all(it.result() for it in added)
         assert sorted(load(cookie)["cart"]) == things
 
-        client.touch(f"session/{cookie}", 600)
+        client.touch(names["key_of"](cookie), 600)
         load(cookie)
-        session = client.get(f"session/{cookie}")
+        session = client.get(names["key_of"](cookie))
         assert session is not None
         assert session.expires_at is not None
         assert session.expires_at.timestamp() - time.time() > 1200

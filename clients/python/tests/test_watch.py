@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from typing import Any
 
 import pytest
@@ -96,3 +97,46 @@ def test_a_watch_asks_for_the_cluster_that_responded_first() -> None:
     network.run(watcher(network).next())
     listens = [effect for effect in network.asked if isinstance(effect, Listen)]
     assert [it.request.headers.get("KV-Cluster") for it in listens] == [None, "c1"]
+
+
+def progress(token: str, elapsed_ms: int, age_ms: int, behind: tuple[int, ...] = ()) -> bytes:
+    return event("progress", token=token, elapsed_ms=elapsed_ms, age_ms=age_ms, behind=behind)
+
+
+def test_the_age_counts_from_the_confirmation_and_not_from_the_arrival() -> None:
+    buffered = progress("t2", 1000, 400, (3,)) + put("a", 1) + progress("t3", 59_000, 0)
+    network = Network([STREAM, progress("t1", 0, 300), buffered])
+    watch = watcher(network)
+    assert (watch.age, watch.is_connected) == (math.inf, False)
+    network.run(watch.start())
+    assert (round(watch.age, 1), watch.is_connected) == (0.3, True)
+    network.time += 60
+    network.run(watch.next())
+    assert (round(watch.age, 1), watch.behind) == (59.4, (3,))
+
+
+def test_the_age_grows_through_an_outage_and_has_no_bound_with_older_nodes() -> None:
+    seen = []
+
+    def refuse(_request: object) -> Any:
+        seen.append((watch.age, watch.is_connected))
+        return REFUSED
+
+    network = Network([STREAM, progress("t1", 0, 0), END, *[refuse] * 60, STREAM, put("a", 1)])
+    watch = watcher(network)
+    network.run(watch.next())
+    assert seen[-1][0] > 10
+    assert not any(connected for _, connected in seen)
+
+    network = Network([STREAM, event("progress", token="t1")])
+    watch = watcher(network)
+    network.run(watch.start())
+    assert watch.age == math.inf
+
+
+def test_progress_without_a_token_renews_the_age_and_keeps_the_token() -> None:
+    brief = event("progress", elapsed_ms=0, age_ms=100, behind=[])
+    network = Network([STREAM, progress("t1", 0, 900), brief + put("a", 1)])
+    watch = watcher(network)
+    network.run(watch.next())
+    assert (round(watch.age, 1), watch.token) == (0.1, "t1")

@@ -234,6 +234,8 @@ fn raft_type(message: &PeerMessage) -> Option<MessageType> {
         | PeerMessage::Digest { .. }
         | PeerMessage::Destroy { .. }
         | PeerMessage::Destroyed { .. }
+        | PeerMessage::InstallationRequest { .. }
+        | PeerMessage::Installation { .. }
         | PeerMessage::Orphan { .. }
         | PeerMessage::SnapshotFailed { .. }
         | PeerMessage::SnapshotTaking { .. } => None,

@@ -9,6 +9,7 @@ mod isolation;
 mod leadership;
 mod membership;
 mod recovery;
+mod reviews;
 mod seeds;
 mod shards;
 mod sleep;

@@ -74,8 +74,11 @@ fn level_of(message: &PeerMessage) -> u8 {
         PeerMessage::SnapshotFailed { group, replica, reason } => of(&(group, replica, reason)),
         PeerMessage::SnapshotTaking { group, replica, progress } => of(&(group, replica, progress)),
         PeerMessage::Report(reports) => of(reports),
-        PeerMessage::Digest { group, replica, index, digest } => {
-            of(&(group, replica, index, digest))
+        PeerMessage::Digest { group, replica, index, digest, generation } => {
+            of(&(group, replica, index, digest, generation))
+        }
+        PeerMessage::InstallationRequest { .. } | PeerMessage::Installation { .. } => {
+            Level::FAILURE_ISOLATION.get()
         }
         PeerMessage::Destroy { group, replica, index } => of(&(group, replica, index)),
         PeerMessage::Destroyed { group, replica } | PeerMessage::Orphan { group, replica } => {

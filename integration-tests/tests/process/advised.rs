@@ -66,5 +66,8 @@ async fn the_next_step_removes_a_dead_node_that_was_replaced_under_another_name(
     take_next_step(&cluster, "remove n3").await?;
     let is_finished = |plan: &PlanRecord| plan.phase == PlanPhase::Finished;
     wait_plan(&cluster, "the end of the plan", 0, PLAN_DEADLINE, is_finished).await?;
+    wait_check(&cluster, PLAN_DEADLINE).await?;
+    let checks = kvctl_ok(&cluster, &["check"]).await?;
+    ensure!(!checks.contains("nodes responded"), "the removed node is counted: {checks}");
     cluster.finish()
 }

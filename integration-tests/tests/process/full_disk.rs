@@ -234,6 +234,7 @@ async fn a_node_that_starts_on_a_tiny_full_disk_resumes_when_space_is_freed() ->
     })
     .await?;
     surely(&mut wire, &Request::put("/v1/kv/after", vec![2; VALUE_BYTES])).await?;
+    ensure!(cluster.ask(2, "/readyz").await.is_err(), "the node is ready without space");
     fs::remove_file(filler)?;
     cluster.wait_status(2, "/readyz", 200).await?;
     wait_caught_up(&cluster).await?;

@@ -10,7 +10,7 @@ use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::plans::kvctl_ok;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Request, Wire};
-use kvapi::hot_keys::HotKeys;
+use kvapi::hot_keys::{HOT_KEYS_PATH, HotKeys};
 use kvapi::{Client, ClientOptions, GetOptions, IncrementOptions, Routing};
 use tokio::task::JoinSet;
 
@@ -74,6 +74,46 @@ async fn all_replicas_serve_a_hot_key_and_none_an_old_value() -> anyhow::Result<
         ensure!(hottest.key.as_deref() == Some("everybody"), "{kind}: {found:?}");
     }
     ensure!(found.silent.is_empty(), "{found:?}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hot_key_is_named_only_to_tokens_that_may_read_it() -> anyhow::Result<()> {
+    let options = ClusterOptions { nodes: 1, is_secure: true, ..ClusterOptions::default() };
+    let cluster = Cluster::start(options).await?;
+    let create = ["token", "create", "viewer", "--view", "--read", "public/"];
+    let bearer = format!("Bearer {}", kvctl_ok(&cluster, &create).await?.trim());
+    for _ in 0..100 {
+        for key in [&b"public/page"[..], b"session/secret", b"public/\xff"] {
+            cluster.client().increment(key, 1, &IncrementOptions::default()).await?;
+        }
+    }
+    for prefix in ["public/page", "session/secret"] {
+        kvctl_ok(&cluster, &["limit", "set", prefix, "--reads", "1000"]).await?;
+    }
+    for path in [HOT_KEYS_PATH, "/ui/", kvapi::rate_limits::RATE_LIMITS_PATH] {
+        let request = Request::get(path).header("authorization", &bearer);
+        let body = wait_for("the hot keys", READY_DEADLINE, async || {
+            match Wire::new(cluster.node(0).client_address())
+                .exchange(&request, READY_DEADLINE)
+                .await
+            {
+                Exchange::Answered(reply) => {
+                    let body = String::from_utf8_lossy(&reply.body).into_owned();
+                    if body.contains("public/page") { Ok(body) } else { Err(body) }
+                }
+                other => Err(format!("{other:?}")),
+            }
+        })
+        .await?;
+        ensure!(!body.contains("secret"), "{path}: {body}");
+    }
+    let table = kvctl_ok(&cluster, &["hot"]).await?;
+    let scanned = kvctl_ok(&cluster, &["scan"]).await?;
+    ensure!(
+        scanned.lines().count() == 3 && scanned.lines().all(|key| table.contains(key)),
+        "{table}{scanned}"
+    );
     cluster.finish()
 }
 

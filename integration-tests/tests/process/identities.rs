@@ -5,10 +5,12 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use anyhow::ensure;
+use integration_tests::background::Background;
 use integration_tests::cluster::{Cluster, Node, READY_DEADLINE, find_program};
-use integration_tests::plans::{kvctl_ok, kvctl_through, wait_check};
+use integration_tests::plans::{PLAN_DEADLINE, kvctl_ok, kvctl_through, wait_check, wait_plan};
 use integration_tests::wait::{hold, wait_for};
 use integration_tests::wire::{Exchange, Request, Wire};
+use kvapi::plans::PlanRecord;
 
 use crate::histories::{KEYS, count, fill, recover_on, start};
 use crate::offline_backup::{backup, restored};
@@ -238,6 +240,22 @@ async fn a_node_from_a_later_snapshot_serves_nothing_of_the_lost_writes() -> any
     cluster.node(0).kill()?;
     wait_values(&[cluster.node(2)], "new").await?;
     cluster.finish().and(restored.finish())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_join_says_that_it_waits_for_replicas_that_are_set_aside() -> anyhow::Result<()> {
+    let mut cluster = restored_seconds_apart().await?;
+    let spare = cluster.add_spare("z1").await?;
+    let name = cluster.node(spare).name.clone();
+    let endpoint = cluster.node(0).client_address();
+    let credentials = cluster.credentials().map(|it| it.directory.display().to_string());
+    let mut arguments = vec!["--endpoints", &endpoint, "join", &name, "--now", "--yes"];
+    arguments.extend(credentials.iter().flat_map(|directory| ["--credentials", directory]));
+    let join = Background::start(&find_program("kvctl", "KVCTL")?, &arguments)?;
+    join.wait_stderr("is waiting: the replica on n3 is set aside").await?;
+    kvctl_ok(&cluster, &["scrub", "--repair", "n3", "--yes"]).await?;
+    wait_plan(&cluster, "the join", 0, PLAN_DEADLINE, PlanRecord::is_serving).await?;
+    cluster.finish()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

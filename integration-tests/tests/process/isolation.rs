@@ -4,6 +4,7 @@
 //! Each test here is a sickness. [`features`] has the features, and [`matrix`] runs them.
 
 mod clients;
+mod cut_off;
 mod features;
 mod fixture;
 mod links;

@@ -72,6 +72,7 @@ mod scrubbed;
 mod secured;
 mod shards;
 mod small_disks;
+mod staleness;
 mod starting;
 mod status;
 mod surroundings;

@@ -1,11 +1,13 @@
 //! Nodes come and go while clients write.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
+use integration_tests::background::Background;
 use integration_tests::caller::Caller;
-use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_program};
 use integration_tests::ledger::Ledger;
 use integration_tests::load::{Load, LoadOptions};
 use integration_tests::plans::{
@@ -13,7 +15,7 @@ use integration_tests::plans::{
     wait_plan,
 };
 use integration_tests::wait::wait_for;
-use kvapi::plans::{MoveStage, PlanPhase, PlanRecord};
+use kvapi::plans::{MoveStage, PlanPhase, PlanRecord, ROLLBACK_CHECK_PATH};
 
 fn load(cluster: &Cluster, prefix: &'static str, ledger: &Arc<Ledger>) -> Load {
     let options = LoadOptions { prefix, ..LoadOptions::default() };
@@ -78,13 +80,55 @@ async fn a_rollback_after_the_cut_over_keeps_what_was_written_since() -> anyhow:
     before.stop().await?;
     let after = load(&cluster, "after", &ledger);
     ledger.wait_acknowledged(100).await?;
+    cluster.ask(0, &format!("{ROLLBACK_CHECK_PATH}?plan={}", plan.id)).await?;
     kvctl_ok(&cluster, &["migrate", "rollback", "--yes"]).await?;
     let back =
         wait_plan(&cluster, "the way back", plan.id, PLAN_DEADLINE, PlanRecord::is_serving).await?;
     after.stop().await?;
+    let gates = |plan: &PlanRecord| {
+        let copies = plan.moves.iter().filter(|it| it.gain.is_some());
+        copies.map(|it| (it.partition, it.gate.clone())).collect::<BTreeMap<_, _>>()
+    };
+    ensure!(gates(&back) == gates(&plan), "the rollback had gates of its own: {back:?}");
     finish(&cluster, back.id - 1).await?;
     wait_check(&cluster, PLAN_DEADLINE).await?;
     ledger.check_everywhere(&cluster).await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_join_waits_for_its_node_and_an_impossible_rollback_is_not_offered() -> anyhow::Result<()>
+{
+    let options = ClusterOptions { zones: 2, is_secure: false, ..ClusterOptions::default() };
+    let mut cluster = Cluster::start(options).await?;
+    let arguments =
+        ["--endpoints", &cluster.node(1).client_address(), "join", "n4", "--now", "--yes"];
+    let join = Background::start(&find_program("kvctl", "KVCTL")?, &arguments)?;
+    join.wait_stderr("for n4 to register").await?;
+    cluster.add_spare("z3").await?;
+    let plan = wait_plan(&cluster, "the join", 0, PLAN_DEADLINE, PlanRecord::is_serving).await?;
+
+    // The rollback would give up the third zone.
+    let check = cluster.ask(1, &format!("{ROLLBACK_CHECK_PATH}?plan={}", plan.id)).await;
+    ensure!(check.as_ref().is_err_and(|it| it.to_string().contains("plan-refused")), "{check:?}");
+    ensure!(!kvctl(&cluster, &["migrate", "rollback", "--yes"]).await?.status.success());
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollback_names_the_dead_nodes_that_it_has_to_wait_for() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(ClusterOptions::default()).await?;
+    cluster.add_spare("z1").await?;
+    kvctl_ok(&cluster, &["join", "n4"]).await?;
+    serve(&cluster, 0).await?;
+    cluster.node(1).kill()?;
+    wait_for("a warning", READY_DEADLINE, async || {
+        let output =
+            kvctl(&cluster, &["migrate", "rollback"]).await.map_err(|it| it.to_string())?;
+        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        said.contains("until these nodes are up again: n2\n").then_some(()).ok_or(said)
+    })
+    .await?;
     cluster.finish()
 }
 

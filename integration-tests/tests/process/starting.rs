@@ -6,8 +6,10 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use integration_tests::cluster::{Cluster, ClusterOptions, find_program, ports};
+use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, find_program, ports};
 use integration_tests::plans::kvctl_ok;
+use integration_tests::shim::Shim;
+use integration_tests::wait::wait_for;
 
 fn run(arguments: &[&str], environment: &[(&str, &str)]) -> anyhow::Result<Output> {
     let output = Command::new(find_program("kvnode", "KVNODE")?)
@@ -107,6 +109,24 @@ async fn a_start_logs_the_resources_and_the_sizes() -> anyhow::Result<()> {
     ] {
         ensure!(log.contains(part), "{part:?} is missing: {log}");
     }
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_start_logs_what_it_waits_for() -> anyhow::Result<()> {
+    let shim = Shim::build()?;
+    let options = ClusterOptions { nodes: 1, preload: Some(shim.clone()), ..Default::default() };
+    let cluster = Cluster::start(options).await?;
+    cluster.node(0).kill()?;
+    shim.hold("n1", true)?;
+    cluster.node(0).start()?;
+    wait_for("a report of the start", READY_DEADLINE, async || {
+        let log = cluster.node(0).log();
+        log.contains("still starting after").then_some(()).ok_or(log)
+    })
+    .await?;
+    shim.hold("n1", false)?;
+    cluster.wait_ready().await?;
     cluster.finish()
 }
 

@@ -6,6 +6,7 @@ use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
 use integration_tests::plans::{finish, kvctl, kvctl_ok, kvctl_through, serve};
 use integration_tests::wait::wait_for;
+use serde_json::Value;
 
 /// Partitions that a node of the story shares with a node of another zone, or none.
 const PARTITIONS: u32 = 32;
@@ -36,12 +37,68 @@ async fn a_node_that_has_just_registered_is_listed_with_its_report() -> anyhow::
         // Newest first: a spare hears of the next one later than the members of the membership service do.
         for asked in (0..spare).rev() {
             let output = kvctl_through(&[cluster.node(asked)], &["status", "-o", "json"]).await?;
-            let status: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+            let status: Value = serde_json::from_slice(&output.stdout)?;
             let nodes = status["cluster"]["nodes"].as_array().context("no nodes")?;
             let reported = nodes.iter().filter(|node| node["info"].is_object()).count();
             ensure!(reported == spare + 1, "{status}");
         }
     }
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_shows_keys_data_and_disks_before_anything_is_flushed() -> anyhow::Result<()> {
+    const KEYS: u64 = 200;
+    const VALUE_BYTES: u64 = 10_000;
+    let cluster = Cluster::start(ClusterOptions::default()).await?;
+    for number in 0..KEYS {
+        let value: Vec<u8> = (0..VALUE_BYTES).map(|_| rand::random()).collect();
+        cluster
+            .client()
+            .put(format!("k{number}").as_bytes(), value.into(), &Default::default())
+            .await?;
+    }
+    let is_near = |found: &Value, want: u64| {
+        found.as_u64().is_some_and(|it| (want * 4 / 5..want * 3 / 2).contains(&it))
+    };
+    wait_for("the sizes", READY_DEADLINE, async || {
+        let printed =
+            kvctl_ok(&cluster, &["status", "-o", "json"]).await.map_err(|it| it.to_string())?;
+        let status: Value = serde_json::from_str(&printed).map_err(|it| it.to_string())?;
+        let is_right = is_near(&status["usage"]["keys"], KEYS)
+            && is_near(&status["usage"]["bytes"], KEYS * VALUE_BYTES)
+            && is_near(&status["cluster"]["nodes"][0]["info"]["data_bytes"], KEYS * VALUE_BYTES);
+        if is_right { Ok(()) } else { Err(printed) }
+    })
+    .await?;
+    let table = kvctl_ok(&cluster, &["status"]).await?;
+    let has_columns =
+        table.lines().any(|it| it.starts_with("n1") && it.contains(" MiB") && it.contains('%'));
+    ensure!(has_columns && table.contains(" keys and "), "{table}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reweight_is_never_reported_as_an_outage_and_shows_in_the_node_list() -> anyhow::Result<()>
+{
+    let options = ClusterOptions { nodes: 4, partitions: 64, ..ClusterOptions::default() };
+    let cluster = Cluster::start(options).await?;
+    first_lines(&cluster, "available").await?;
+    let reweight = kvctl_ok(&cluster, &["reweight", "n4", "300", "--now", "--yes"]);
+    let poll = async {
+        loop {
+            let availability = cluster.status(1).await?.availability;
+            ensure!(availability.is_full, "{availability:?}");
+        }
+    };
+    tokio::select! {
+        done = reweight => done?,
+        failed = poll => return failed,
+    };
+    let nodes = kvctl_ok(&cluster, &["node", "ls"]).await?;
+    let is_shown =
+        |line: &str| line.starts_with("n4") && line.split_whitespace().any(|it| it == "300");
+    ensure!(nodes.lines().any(is_shown), "{nodes}");
     cluster.finish()
 }
 

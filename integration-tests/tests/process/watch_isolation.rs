@@ -1,13 +1,14 @@
 //! Watches beside a partition without a majority, and beside watchers that read nothing.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions};
 use integration_tests::plain_http;
 use integration_tests::wait::wait_for;
 use kvapi::PutOptions;
+use kvapi::watch::Freshness;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -26,7 +27,9 @@ impl Watch {
         let address = cluster.node(node).client_address();
         let mut socket = TcpStream::connect(&address).await?;
         // HTTP/1.0 has no chunk headers.
-        let request = format!("GET /v1/watch?prefix=w/{query} HTTP/1.0\r\nHost: {address}\r\n\r\n");
+        let request = format!(
+            "GET /v1/watch?prefix=w/{query} HTTP/1.0\r\nHost: {address}\r\nKV-Progress-Interval-Ms: 1000\r\n\r\n"
+        );
         socket.write_all(request.as_bytes()).await?;
         let mut watch = Self { socket, received: String::new() };
         let token = watch.read_until("event: progress", 0).await?;
@@ -49,6 +52,25 @@ impl Watch {
         }
     }
 
+    /// Reads `progress` events from a position on, until one is as wanted.
+    async fn read_freshness(
+        &mut self,
+        mut from: usize,
+        is_wanted: impl Fn(&Freshness) -> bool,
+    ) -> anyhow::Result<()> {
+        let deadline = Instant::now() + DEADLINE;
+        loop {
+            let event = self.read_until("event: progress", from).await?;
+            let data = self.read_until("data: ", event).await? + "data: ".len();
+            from = self.read_until("\n", data).await?;
+            let freshness = serde_json::from_str(&self.received[data..from])?;
+            if is_wanted(&freshness) {
+                return Ok(());
+            }
+            ensure!(Instant::now() < deadline, "{freshness:?}");
+        }
+    }
+
     fn first_token(&self) -> anyhow::Result<&str> {
         self.received.lines().find_map(|line| line.strip_prefix("id: ")).context("no token")
     }
@@ -61,7 +83,7 @@ async fn open_new_and_resumed_watches_continue_while_partitions_have_no_majority
     let cluster = Cluster::start(options).await?;
     let client = cluster.routing_client(DEADLINE).await?;
     let mut partitions = BTreeMap::new();
-    for number in 0..64 {
+    for number in 0..256 {
         let key = format!("w/{number}");
         let located = cluster.locate(0, key.as_bytes()).await?;
         let owners = located.owners.iter().map(|owner| cluster.index_of(&owner.name.to_string()));
@@ -69,8 +91,11 @@ async fn open_new_and_resumed_watches_continue_while_partitions_have_no_majority
     }
     let dead = partitions.values().next().context("no partition")?.1[..2].to_vec();
     let alive: Vec<usize> = (0..5).filter(|node| !dead.contains(node)).collect();
+    let is_lost = |owners: &[usize]| dead.iter().all(|it| owners.contains(it));
+    let sick_partitions: Vec<u32> =
+        partitions.iter().filter(|(_, (_, owners))| is_lost(owners)).map(|it| it.0.get()).collect();
     let (sick, healthy): (Vec<_>, Vec<_>) =
-        partitions.into_values().partition(|(_, owners)| dead.iter().all(|it| owners.contains(it)));
+        partitions.into_values().partition(|(_, owners)| is_lost(owners));
     ensure!(!healthy.is_empty());
 
     let early = Watch::open(&cluster, alive[0], "&values=true").await?;
@@ -108,10 +133,15 @@ async fn open_new_and_resumed_watches_continue_while_partitions_have_no_majority
                 watch.read_until(&event(key), 0).await?;
             }
         }
-        // Tokens continue too.
+        // Progress continues too, and names the partitions without a majority.
+        let unavailable = if is_sick { &[][..] } else { &sick_partitions };
         for watch in &mut watches {
             let last = watch.received.rfind("event: put").context("no event")?;
-            watch.read_until("event: progress", last).await?;
+            watch
+                .read_freshness(last, |it| {
+                    it.unavailable == unavailable && it.behind == unavailable
+                })
+                .await?;
         }
     }
     wait_for("a full resume", DEADLINE, async || match check().send().await {
@@ -122,6 +152,17 @@ async fn open_new_and_resumed_watches_continue_while_partitions_have_no_majority
     for Watch { received, .. } in &watches {
         ensure!(received.matches("event: put").count() == healthy.len() + sick.len(), "{received}");
     }
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_idle_watch_reports_its_freshness_without_repeating_the_token() -> anyhow::Result<()> {
+    let options = ClusterOptions { nodes: 1, is_secure: false, ..Default::default() };
+    let cluster = Cluster::start(options).await?;
+    let mut watch = Watch::open(&cluster, 0, "").await?;
+    watch.read_freshness(0, |it| it.elapsed_ms > 2500 && it.age_ms.is_some()).await?;
+    let count = |text| watch.received.matches(text).count();
+    ensure!(count("\"token\"") < count("event: progress"), "{}", watch.received);
     cluster.finish()
 }
 

@@ -1,13 +1,14 @@
 //! Watches: a stream of events that resumes automatically when a node fails.
 
 use std::collections::HashMap;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::stream::{self, Stream, TryStreamExt};
-use http::{HeaderMap, Method, Request, StatusCode};
+use futures_util::stream::{self, BoxStream, Stream, StreamExt, TryStreamExt};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use tokio::time::{Instant, sleep, timeout};
@@ -16,16 +17,22 @@ use super::call::{Call, Effect, Target};
 use super::operations::uri;
 use super::pool::Connection;
 use super::scan::bytes_of;
+use super::watch_status::{StreamClock, WatchStatus};
 use super::{Client, ClientError, ListedKey, ScanOptions};
 use crate::history::History;
 use crate::paths::encode_key64;
 use crate::problem::{Problem, ProblemCode, Retry};
 use crate::watch::{
-    EventKind, KV_PARTIAL_RESUME, KV_TOKEN_UNCHECKED, KeyChange, Progress, WATCH_PATH, with_anchor,
+    EventKind, Freshness, KV_PARTIAL_RESUME, KV_PROGRESS_INTERVAL_MS, KV_TOKEN_UNCHECKED,
+    KeyChange, Progress, WATCH_PATH, with_anchor,
 };
 
-/// A node says something at least every ten seconds.
-const SILENCE_MAX: Duration = Duration::from_secs(25);
+/// The interval of `progress` events that the client requests.
+const PROGRESS_INTERVAL_MS: HeaderValue = HeaderValue::from_static("1000");
+/// A node that has promised that interval is considered hung after this long.
+const SILENCE_MAX: Duration = Duration::from_secs(6);
+/// The same for a node of 0.2.0, which sends `progress` every ten seconds.
+const SILENCE_MAX_WITHOUT_INTERVAL: Duration = Duration::from_secs(25);
 /// Longest pause before another node is asked.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Largest refusal: it may have a token.
@@ -88,11 +95,53 @@ pub enum Watched {
     Token(String),
 }
 
+/// An item of a watch and the anchor that it carries, if any.
+type Anchored = (Watched, Option<Arc<str>>);
+
+/// The stream of [`Client::watch_with_status`].
+pub struct Watch {
+    items: BoxStream<'static, Result<Anchored, ClientError>>,
+    anchor: Option<Arc<str>>,
+    status: WatchStatus,
+}
+
+impl Watch {
+    /// A handle that reports how fresh the watch is. Other tasks can use it while one reads the stream.
+    #[must_use]
+    pub fn status(&self) -> WatchStatus {
+        self.status.clone()
+    }
+
+    /// The last [anchor](KeyChange::anchor) since the last token.
+    #[must_use]
+    pub fn anchor(&self) -> Option<Arc<str>> {
+        self.anchor.clone()
+    }
+}
+
+impl Stream for Watch {
+    type Item = Result<Watched, ClientError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.items.poll_next_unpin(context).map_ok(|(watched, anchor)| {
+            self.anchor = anchor;
+            watched
+        })
+    }
+}
+
+impl std::fmt::Debug for Watch {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("Watch").field("status", &self.status).finish_non_exhaustive()
+    }
+}
+
 /// The state of a stream.
 struct Watcher {
+    status: WatchStatus,
     client: Client,
     options: WatchOptions,
-    events: Option<Events>,
+    events: Option<Box<Events>>,
     /// The newest version seen in each partition. After an interruption events come again, even after a token if their
     /// partition was unavailable.
     told: HashMap<u32, u64>,
@@ -111,7 +160,7 @@ struct Watcher {
 
 /// How an attempt to watch ended.
 enum Opened {
-    Events(Events),
+    Events(Box<Events>),
     /// Some of what happened is not known any more; here is a token for what happens from now on.
     TooOld {
         token: String,
@@ -135,13 +184,16 @@ impl Client {
         &self,
         options: WatchOptions,
     ) -> impl Stream<Item = Result<(Watched, Option<Arc<str>>), ClientError>> + Send + use<> {
-        stream::unfold(Some(Watcher::new(self, options)), async |watcher| {
-            let mut watcher = watcher?;
-            match watcher.next().await {
-                Ok(watched) => Some((Ok((watched, watcher.anchor.clone())), Some(watcher))),
-                Err(error) => Some((Err(error), None)),
-            }
-        })
+        Watcher::new(self, options).into_stream()
+    }
+
+    /// As [`Client::watch`], with a [status](Watch::status). A watch waits silently through any outage, so a cache needs
+    /// the status to bound its staleness.
+    #[must_use]
+    pub fn watch_with_status(&self, options: WatchOptions) -> Watch {
+        let watcher = Watcher::new(self, options);
+        let status = watcher.status.clone();
+        Watch { items: watcher.into_stream().boxed(), anchor: None, status }
     }
 
     /// Returns whether the cluster has lost writes from before a resume token, as it does when it
@@ -151,15 +203,23 @@ impl Client {
     /// A node rejected the token, no node responded, or a partition that may have lost writes is unavailable.
     pub async fn is_rolled_back(&self, prefix: Bytes, token: &str) -> Result<bool, ClientError> {
         let options = WatchOptions { prefix, from: Some(token.to_owned()), ..Default::default() };
-        let mut watcher = Watcher { needs_checked_token: true, ..Watcher::new(self, options) };
+        let mut watcher = Watcher::new(self, options);
+        watcher.needs_checked_token = true;
         let opened = watcher.connect().await?;
         Ok(matches!(opened, Opened::TooOld { rolled_back: true, .. }))
+    }
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        self.status.set_connected(false);
     }
 }
 
 impl Watcher {
     fn new(client: &Client, options: WatchOptions) -> Self {
         Self {
+            status: WatchStatus::new(),
             client: client.clone(),
             options,
             events: None,
@@ -172,6 +232,18 @@ impl Watcher {
             listing: None,
             listed: Vec::new().into_iter(),
         }
+    }
+
+    fn into_stream(
+        self,
+    ) -> impl Stream<Item = Result<(Watched, Option<Arc<str>>), ClientError>> + Send + use<> {
+        stream::unfold(Some(self), async |watcher| {
+            let mut watcher = watcher?;
+            match watcher.next().await {
+                Ok(watched) => Some((Ok((watched, watcher.anchor.clone())), Some(watcher))),
+                Err(error) => Some((Err(error), None)),
+            }
+        })
     }
 
     /// Tries nodes until one responds.
@@ -201,6 +273,7 @@ impl Watcher {
             if let Some(listing) = &self.listing {
                 match self.client.scan_page(listing).await {
                     Ok((keys, next)) => {
+                        self.status.note_listing();
                         self.listed = keys.into_iter();
                         let listing = self.listing.take();
                         self.listing = next
@@ -219,8 +292,10 @@ impl Watcher {
                     Opened::Events(events) => {
                         self.events = Some(events);
                         self.avoided.clear();
+                        self.status.set_connected(true);
                     }
                     Opened::TooOld { token, .. } => {
+                        self.status.restart();
                         self.told.clear();
                         self.anchor = None;
                         self.options.from = Some(token);
@@ -234,15 +309,17 @@ impl Watcher {
                 }
                 continue;
             };
-            match timeout(SILENCE_MAX, events.next()).await {
-                Ok(Some(event)) => {
+            match events.next().await {
+                Some(event) => {
                     self.pause = self.client.shared.options.backoff_min;
                     if let Some(watched) = self.understand(&event) {
                         return Ok(watched);
                     }
                 }
-                Ok(None) | Err(_) => {
-                    self.events = None;
+                None => {
+                    // The node has failed or is cut off, so the others go first.
+                    self.avoided.extend(self.events.take().map(|events| events.authority));
+                    self.status.set_connected(false);
                     self.wait().await;
                 }
             }
@@ -257,10 +334,7 @@ impl Watcher {
     fn understand(&mut self, event: &Event) -> Option<Watched> {
         let kind = EventKind::parse(&event.name)?;
         if kind == EventKind::Progress {
-            let Progress { token } = serde_json::from_str(&event.data).ok()?;
-            self.anchor = None;
-            self.options.from = Some(token.clone());
-            return Some(Watched::Token(token));
+            return self.progress(&event.data).map(Watched::Token);
         }
         let change: KeyChange = serde_json::from_str(&event.data).ok()?;
         let KeyChange { key, key_b64, partition, version, value, value_b64, anchor } = change;
@@ -279,6 +353,18 @@ impl Watcher {
                 Watched::Removed { key, version, has_expired: kind == EventKind::Expire }
             }
         })
+    }
+
+    /// Takes a `progress` event. Returns its token, if it has one.
+    fn progress(&mut self, data: &str) -> Option<String> {
+        let (events, now) = (self.events.as_mut()?, Instant::now());
+        // Nodes of 0.2.0 do not report freshness.
+        let freshness = serde_json::from_str::<Freshness>(data).ok();
+        self.status.update(freshness.map(|it| (events.clock.sent_at(it.elapsed_ms, now), it)));
+        let Progress { token } = serde_json::from_str(data).ok()?;
+        self.anchor = None;
+        self.options.from = Some(token.clone());
+        Some(token)
     }
 
     /// Tries one node. The inner error says why another node has to be tried.
@@ -309,13 +395,15 @@ impl Watcher {
         self.avoided.push(Arc::clone(&node.authority));
         let pool = self.client.shared.pool(&node.authority)?;
         let options = &self.client.shared.options;
+        let clock = StreamClock::new(Instant::now());
         let asked = async {
             let mut connection = pool.dial(options.connect_timeout).await?;
             let mut request = Request::new(Full::new(call.body));
             (*request.method_mut(), *request.uri_mut()) = (call.method, call.uri);
             pool.address(request.headers_mut());
             self.client.add_pin(request.headers_mut());
-            request.headers_mut().insert(KV_PARTIAL_RESUME, http::HeaderValue::from_static("true"));
+            request.headers_mut().insert(KV_PARTIAL_RESUME, HeaderValue::from_static("true"));
+            request.headers_mut().insert(KV_PROGRESS_INTERVAL_MS, PROGRESS_INTERVAL_MS);
             let answer = connection.send_request(request).await;
             Ok::<_, String>((answer.map_err(|error| error.to_string())?, connection))
         };
@@ -335,11 +423,18 @@ impl Watcher {
             return Ok(Err("cannot check the resume token: a partition is unavailable".to_owned()));
         }
         if head.status == StatusCode::OK {
-            return Ok(Ok(Opened::Events(Events {
+            let silence_max = match head.headers.contains_key(KV_PROGRESS_INTERVAL_MS) {
+                true => SILENCE_MAX,
+                false => SILENCE_MAX_WITHOUT_INTERVAL,
+            };
+            return Ok(Ok(Opened::Events(Box::new(Events {
                 body,
                 buffer: BytesMut::new(),
+                authority: Arc::clone(&node.authority),
+                silence_max,
+                clock,
                 _connection: connection,
-            })));
+            }))));
         }
         let body = Limited::new(body, REFUSAL_BYTES_MAX).collect();
         let problem = match timeout(options.deadline, body).await {
@@ -364,6 +459,9 @@ impl Watcher {
 struct Events {
     body: Incoming,
     buffer: BytesMut,
+    authority: Arc<str>,
+    silence_max: Duration,
+    clock: StreamClock,
     /// The connection ends with it.
     _connection: Connection,
 }
@@ -375,7 +473,7 @@ struct Event {
 }
 
 impl Events {
-    /// The next event; none once the node has ended the answer.
+    /// The next event; none once the node has ended the response, or has been silent for too long.
     async fn next(&mut self) -> Option<Event> {
         let mut from = 0;
         loop {
@@ -386,7 +484,7 @@ impl Events {
             if self.buffer.len() > EVENT_BYTES_MAX {
                 return None;
             }
-            let frame = pin!(self.body.frame()).await?.ok()?;
+            let frame = timeout(self.silence_max, pin!(self.body.frame())).await.ok()??.ok()?;
             if let Ok(data) = frame.into_data() {
                 self.buffer.extend_from_slice(&data);
             }

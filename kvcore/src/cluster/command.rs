@@ -1,6 +1,6 @@
 //! Commands of group 0's log and what they answer.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use migration::{Advance, MoveId, PlanId, PlanKind, ReplicaId, Signals, Step};
@@ -14,6 +14,7 @@ use super::rate_limits::RateLimit;
 use super::recovery::RecoveryOrder;
 use super::settings::SettingsChange;
 use super::state::{ClusterState, Health, Registration};
+use crate::codec::Since;
 use crate::ids::LogIndex;
 use crate::level::Level;
 
@@ -259,6 +260,9 @@ pub struct PlanProposal {
     pub copies_min: u64,
     /// Now, in unix milliseconds.
     pub at_ms: u64,
+    /// The estimated size of a snapshot of each partition that moves, so that the plan's total is known from the start.
+    #[serde(with = "Since::<14>")]
+    pub snapshot_bytes: BTreeMap<PartitionId, u64>,
 }
 
 impl PlanProposal {
@@ -275,6 +279,7 @@ impl PlanProposal {
             tokens: parts.tokens,
             copies_min: plan.diff.copies_moved_min,
             at_ms,
+            snapshot_bytes: BTreeMap::new(),
         }
     }
 }

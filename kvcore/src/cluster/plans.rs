@@ -92,6 +92,13 @@ pub(super) fn apply_order(state: &mut ClusterState, order: PlanProposal) -> Appl
     for partition in &diff.partitions {
         plan.moves.extend(moves_of(state, partition, &lost, order.at_ms));
     }
+    for moved in &mut plan.moves {
+        if moved.gain.is_some() && moved.stage == Stage::Running(Step::Pending) {
+            moved.progress.bytes_total =
+                order.snapshot_bytes.get(&moved.partition).copied().unwrap_or(0);
+        }
+    }
+    inherit_gates(state, &mut plan);
     for earlier in &mut state.plans {
         // Until a way back is published, its plan's old copies may be needed for another.
         earlier.grace_ended |= !is_automatic && plan.kind != PlanKind::Rollback(earlier.id);
@@ -105,6 +112,18 @@ pub(super) fn apply_order(state: &mut ClusterState, order: PlanProposal) -> Appl
     dismiss_others(state, &changes);
     forget_old_plans(state);
     Ok(ClusterOutcome::Planned(id))
+}
+
+/// Gives the moves of a rollback the gates at which their replicas agreed. Other plans return to old replicas too, but
+/// compare them again.
+fn inherit_gates(state: &ClusterState, plan: &mut Plan) {
+    let PlanKind::Rollback(of) = plan.kind else { return };
+    let undone = state.plan(of).into_iter().flat_map(|undone| &undone.moves);
+    let gates: BTreeMap<Member, _> =
+        undone.filter_map(|moved| moved.lose.zip(moved.gate_of_old_replica())).collect();
+    for moved in &mut plan.moves {
+        moved.earlier_gate = moved.gain.and_then(|gain| gates.get(&gain).copied());
+    }
 }
 
 fn is_barred(state: &ClusterState, change: &Change) -> bool {
@@ -281,13 +300,23 @@ pub(super) fn advance(
             continue;
         }
         changed = true;
+        let partition = moved.partition;
         if let Stage::Aborted(reason) = moved.stage.clone()
             && plan.is_moving()
         {
             abort(state, id.plan, &reason, at_ms);
+            if matches!(reason, AbortReason::Mismatch { .. }) {
+                forget_gates(state, partition);
+            }
         }
     }
     changed
+}
+
+/// After a mismatch, no rollback may reuse an earlier gate of the partition.
+fn forget_gates(state: &mut ClusterState, partition: PartitionId) {
+    let moves = state.plans.iter_mut().flat_map(|plan| &mut plan.moves);
+    moves.filter(|it| it.partition == partition).for_each(|it| it.lose_generation = None);
 }
 
 /// Whether a recovery has given up all nodes of a plan's ring. Earlier versions did not ask.
@@ -561,5 +590,6 @@ pub fn rollback_order(
         tokens: base.tokens().collect(),
         copies_min: 0,
         at_ms,
+        snapshot_bytes: BTreeMap::new(),
     })
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use placement::{Availability, Group, NodeId, PartitionId, Voter, VoterState, Zone};
+use placement::{Availability, Group, NodeId, PartitionId, Ring, Voter, VoterState, Zone};
 
 use super::links::Links;
 use crate::cluster::ClusterState;
@@ -14,6 +14,31 @@ use crate::settings::BEHIND_BYTES;
 /// Reports are not of one moment, and what is written in between is no lag: the bound is chosen to be well above
 /// that, not measured.
 const BEHIND_ENTRIES: u64 = 10_000;
+
+/// A node is behind in all partitions in which it lags, once it lacks this many times the limit of one partition.
+const BEHIND_PER_NODE: f64 = 8.0;
+
+/// What the replicas that live can tolerate around a plan. Elections count as complete.
+#[derive(Clone, Debug)]
+pub struct Outlook {
+    /// With the current voters.
+    pub before: Tolerance,
+    /// At any moment of the plan: partitions need a majority of the old and of the new voters.
+    pub during: Availability,
+    /// With the new owners, if the nodes that are down stay down.
+    pub after: Tolerance,
+}
+
+/// The protection that the least protected partition has.
+#[derive(Clone, Debug)]
+pub struct Tolerance {
+    /// What can be served, and what another failure would stop.
+    pub availability: Availability,
+    /// The fewest live replicas of a partition.
+    pub replicas_min: usize,
+    /// The fewest zones that the live replicas of a partition are in.
+    pub zones_min: usize,
+}
 
 /// The cluster as one node sees it.
 pub struct Survey<'a, F> {
@@ -36,6 +61,63 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         let mut availability = Availability::of(groups, copies, |node| self.zone_of(node));
         self.add_cuts(&mut availability);
         availability
+    }
+
+    /// What failures would do before, during and after the change to a ring.
+    pub fn outlook(&self, target: &Ring) -> Outlook {
+        let new_zone_of = |node| target.snapshot().topology().get(node).map(|spec| &spec.zone);
+        let elected = |group: Group| Group { has_leader: group.has_majority(), ..group };
+        let (mut before, mut during, mut after) = (Vec::new(), Vec::new(), Vec::new());
+        for (partition, group) in self.partition_groups() {
+            let owner = |node| {
+                let state =
+                    if (self.is_live)(node) { VoterState::Current } else { VoterState::Down };
+                Voter { node, state }
+            };
+            let owners: Vec<Voter> = target.owner_ids(partition).map(owner).collect();
+            let as_now = |owner: &Voter| {
+                *group.voters.iter().find(|it| it.node == owner.node).unwrap_or(owner)
+            };
+            let voters: Vec<Voter> = owners.iter().map(as_now).collect();
+            let caught_up = |voter: &Voter| match voter.state {
+                VoterState::Behind => Voter { state: VoterState::Current, ..*voter },
+                _ => *voter,
+            };
+            after.push(Group::of_voters(voters.iter().map(caught_up).collect::<Vec<_>>()));
+            during.push(elected(Group { voters, voters_outgoing: group.voters.clone(), ..group }));
+            before.push(elected(group));
+        }
+        let mut before = self.tolerance(before, |node| self.zone_of(node));
+        self.add_cuts(&mut before.availability);
+        let mut during =
+            self.tolerance(during, |node| self.zone_of(node).or(new_zone_of(node))).availability;
+        for (node, stopped) in &before.availability.stopped_by_node {
+            raise(&mut during.stopped_by_node, *node, *stopped);
+        }
+        for (zone, stopped) in &before.availability.stopped_by_zone {
+            raise(&mut during.stopped_by_zone, zone.clone(), *stopped);
+        }
+        Outlook { before, during, after: self.tolerance(after, new_zone_of) }
+    }
+
+    fn tolerance<'z>(
+        &self,
+        groups: Vec<Group>,
+        zone_of: impl Fn(NodeId) -> Option<&'z Zone>,
+    ) -> Tolerance {
+        let (mut replicas_min, mut zones_min) = (usize::MAX, usize::MAX);
+        for group in &groups {
+            let live = || group.voters.iter().filter(|voter| voter.state != VoterState::Down);
+            let zones: BTreeSet<&Zone> = live().filter_map(|voter| zone_of(voter.node)).collect();
+            (replicas_min, zones_min) =
+                (replicas_min.min(live().count()), zones_min.min(zones.len()));
+        }
+        let copies = self.state.ring.replication_factor().as_usize();
+        Tolerance {
+            availability: Availability::of(groups, copies, zone_of),
+            replicas_min,
+            zones_min,
+        }
     }
 
     /// Where two voters cannot reach each other, the loss of one more node can stop a partition that keeps its majority.
@@ -101,10 +183,10 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
 
     fn partition_groups(&self) -> Vec<(PartitionId, Group)> {
         let reported = self.replicas();
-        let lag_max = self.reports.iter().map(|(node, it)| (*node, entries_max(it))).collect();
+        let lag = Lag::of(self.reports, &reported);
         let groups = self.state.ring.partition_bits().partitions().map(|partition| {
             let replicas = reported.get(&partition).map_or(&[][..], Vec::as_slice);
-            (partition, self.group(GroupId::of_partition(partition), replicas, &lag_max))
+            (partition, self.group(GroupId::of_partition(partition), replicas, &lag))
         });
         groups.collect()
     }
@@ -113,7 +195,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         let reported = self.reports.iter();
         let reported: Vec<Reported<'_>> =
             reported.filter_map(|(node, it)| Some((*node, it.cluster_group.as_ref()?))).collect();
-        self.group(GroupId::CLUSTER, &reported, &BTreeMap::new())
+        self.group(GroupId::CLUSTER, &reported, &Lag::default())
     }
 
     fn is_full(&self, node: NodeId) -> bool {
@@ -124,23 +206,18 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
         self.state.nodes.get(&node).map(|record| &record.registration.zone)
     }
 
-    /// A group by the newest configuration that is reported, else by the cluster state. `lag_max` has the entries that
-    /// the followers of each node may lack.
-    fn group(
-        &self,
-        group: GroupId,
-        replicas: &[Reported<'_>],
-        lag_max: &BTreeMap<NodeId, u64>,
-    ) -> Group {
+    /// A group by the newest configuration that is reported, else by the cluster state.
+    fn group(&self, group: GroupId, replicas: &[Reported<'_>], lag: &Lag) -> Group {
         // What was set aside tells nothing of the group.
         let followed = || replicas.iter().filter(|(_, raft)| !raft.is_set_aside);
         let commit = followed().map(|(_, raft)| raft.commit).max().unwrap_or(0);
         let leaders = replicas.iter().filter(|(_, raft)| raft.part == Part::Leader);
         let leader = leaders.max_by_key(|(_, raft)| raft.term);
         let first = leader.map_or(0, |(_, raft)| raft.first);
-        let lag_max = leader.and_then(|(node, _)| lag_max.get(node)).unwrap_or(&BEHIND_ENTRIES);
-        let is_behind =
-            |raft: &RaftReport| raft.applied + lag_max < commit || raft.applied + 1 < first;
+        let is_behind = |node: NodeId, raft: &RaftReport| {
+            let lag_max = if lag.far_behind.contains(&node) { 0 } else { lag.entries_max(leader) };
+            raft.applied.saturating_add(lag_max) < commit || raft.applied.saturating_add(1) < first
+        };
         let has_leader = self.leader(replicas).is_some();
         let voter = |node: &NodeId| {
             let own = replicas.iter().find(|(holder, _)| holder == node);
@@ -150,7 +227,7 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
                 Some((_, raft)) if raft.is_set_aside || (raft.applied == 0 && !has_leader) => {
                     VoterState::Down
                 }
-                Some((_, raft)) if is_behind(raft) => VoterState::Behind,
+                Some((_, raft)) if is_behind(*node, raft) => VoterState::Behind,
                 None if self.reports.contains_key(node) => VoterState::Behind,
                 _ if group != GroupId::CLUSTER && self.is_full(*node) => VoterState::Full,
                 Some(_) | None => VoterState::Current,
@@ -171,6 +248,54 @@ impl<F: Fn(NodeId) -> bool> Survey<'_, F> {
             voters: voters(&newest.voters),
             voters_outgoing: voters(&newest.voters_outgoing),
             has_leader,
+        }
+    }
+}
+
+/// How far followers may lag.
+#[derive(Default)]
+struct Lag {
+    /// The entries that a follower of each node may lack in one partition.
+    entries_max: BTreeMap<NodeId, u64>,
+    /// The nodes whose lags are tolerable one by one, but not together.
+    far_behind: BTreeSet<NodeId>,
+}
+
+impl Lag {
+    fn of(reports: &Reports, replicas: &BTreeMap<PartitionId, Vec<Reported<'_>>>) -> Self {
+        let entries_max = reports.iter().map(|(node, it)| (*node, entries_max(it))).collect();
+        let mut lag = Self { entries_max, far_behind: BTreeSet::new() };
+        let mut sums: BTreeMap<NodeId, f64> = BTreeMap::new();
+        for replicas in replicas.values() {
+            let leaders = replicas.iter().filter(|(_, raft)| raft.part == Part::Leader);
+            let leader = leaders.max_by_key(|(_, raft)| raft.term);
+            let commit = leader.map_or(0, |(_, raft)| raft.commit);
+            for (node, raft) in replicas.iter().filter(|(_, raft)| raft.part == Part::Follower) {
+                let share =
+                    commit.saturating_sub(raft.applied) as f64 / lag.entries_max(leader) as f64;
+                *sums.entry(*node).or_default() += share.min(1.0);
+            }
+        }
+        sums.retain(|_, sum| *sum > BEHIND_PER_NODE);
+        lag.far_behind = sums.into_keys().collect();
+        lag
+    }
+
+    fn entries_max(&self, leader: Option<&Reported<'_>>) -> u64 {
+        leader.and_then(|(node, _)| self.entries_max.get(node)).copied().unwrap_or(BEHIND_ENTRIES)
+    }
+}
+
+/// Fills in the leaders that partitions have found since `reports` were collected. A leadership transfer leaves a
+/// partition without a leader for a few milliseconds, which is no outage.
+pub fn add_later_leaders(reports: &mut Reports, later: &Reports) {
+    for (node, report) in reports {
+        let replicas = later.get(node).into_iter().flat_map(|later| &later.replicas);
+        let later: BTreeMap<_, _> = replicas.map(|it| (it.partition, &it.raft)).collect();
+        for replica in report.replicas.iter_mut().filter(|it| it.raft.leader.is_none()) {
+            if let Some(raft) = later.get(&replica.partition).filter(|it| it.leader.is_some()) {
+                replica.raft = (*raft).clone();
+            }
         }
     }
 }

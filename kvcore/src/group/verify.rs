@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use migration::Verification;
+use migration::{Installation, Verification};
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -16,9 +16,9 @@ use super::raft_group::RaftGroup;
 use super::turn::Turn;
 use crate::configuration::Member;
 use crate::event::{Alarm, Effect};
-use crate::ids::{LogIndex, ReplicaId, Term};
+use crate::ids::{Generation, LogIndex, ReplicaId, Term};
 use crate::level::Level;
-use crate::message::PeerMessage;
+use crate::message::{DigestGeneration, PeerMessage};
 use crate::partition::{Command, Digest, EntryPayload, PartitionDigest, WriteOutcome};
 use crate::storage::Comparison;
 use crate::time::Time;
@@ -51,6 +51,10 @@ pub(crate) struct Verifier {
     scrubbed_ms: u64,
     /// How the copies differed when this leader compared them last, and from when on that is looked at again.
     difference: Option<(Difference, Time)>,
+    /// The index and the generation of this replica's newest digest.
+    digested: Option<(LogIndex, Generation)>,
+    /// What followers have reported to this leader, for a rollback.
+    installations: BTreeMap<ReplicaId, Installation>,
 }
 
 /// A digest of the state at an index.
@@ -71,6 +75,7 @@ struct Asked {
     scrub_due_ms: Option<u64>,
     replicas: Vec<Member>,
     digests: BTreeMap<ReplicaId, Option<PartitionDigest>>,
+    generations: BTreeMap<ReplicaId, u64>,
 }
 
 impl Asked {
@@ -116,6 +121,38 @@ impl Verifier {
         self.last.take_if(was_found);
         let is_part = |asked: &mut Asked| asked.replicas.iter().any(|it| it.replica == replica);
         self.asked.take_if(is_part);
+        self.installations.remove(&replica);
+    }
+
+    /// What followers have reported of their data.
+    pub fn installations(&self) -> Vec<Installation> {
+        self.installations.values().copied().collect()
+    }
+
+    /// Takes a follower's report, if the replica is on the sender's node.
+    pub fn installation_arrived(
+        &mut self,
+        raft: &RaftGroup,
+        from: NodeId,
+        installation: Installation,
+    ) {
+        let configuration = raft.configuration();
+        if raft.is_leader() && configuration.node_of(installation.replica) == Some(from) {
+            self.installations.retain(|replica, _| configuration.contains(*replica));
+            self.installations.insert(installation.replica, installation);
+        }
+    }
+
+    /// Records the generation of a digest that is about to arrive.
+    pub fn note_generation(
+        &mut self,
+        replica: ReplicaId,
+        index: LogIndex,
+        generation: DigestGeneration,
+    ) {
+        if let Some(asked) = self.asked.as_mut().filter(|asked| asked.index == index) {
+            asked.generations.extend(generation.0.map(|it| (replica, it.get())));
+        }
     }
 
     /// Whether nothing is being compared, and nothing is known to differ.
@@ -149,6 +186,7 @@ impl Verifier {
     pub fn ask_for_digest<R>(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         let Some(Boundary { index, at_leisure }) = self.boundary.take() else { return };
         let log = raft.log();
+        self.digested = Some((index, log.record.generation));
         turn.effects.push(Effect::ComputeDigest {
             group: raft.group,
             index,
@@ -219,6 +257,7 @@ impl Verifier {
             scrub_due_ms,
             replicas,
             digests: BTreeMap::new(),
+            generations: BTreeMap::new(),
         });
     }
 
@@ -258,6 +297,7 @@ impl Verifier {
         if !raft.is_leader() {
             self.asked = None;
             self.last = None;
+            self.installations.clear();
             self.difference_over(raft, turn);
             return;
         }
@@ -309,12 +349,21 @@ impl Verifier {
             self.asked = None;
             return;
         }
+        let is_reported = turn.level >= Level::FAILURE_ISOLATION;
+        let digested = self.digested.filter(|(at, _)| *at == index && is_reported);
+        let generation = DigestGeneration(digested.map(|(_, generation)| generation));
         if raft.is_leader() {
+            self.note_generation(raft.id, index, generation);
             self.digest_arrived(raft, proposer, raft.id, index, digest, turn);
         } else if let Some(to) = raft.leader_node() {
             let (group, replica) = (raft.group, raft.id);
-            let message =
-                PeerMessage::Digest { group, replica, index, digest: digest.map(Box::new) };
+            let message = PeerMessage::Digest {
+                group,
+                replica,
+                index,
+                digest: digest.map(Box::new),
+                generation,
+            };
             turn.effects.push(Effect::Send { to, message });
         }
     }
@@ -422,7 +471,8 @@ fn compare(raft: &RaftGroup, asked: &Asked) -> Verification {
     }
     let asked_of = asked.replicas.iter().map(|member| member.replica);
     let replicas = asked_of.chain([raft.id]).collect();
-    Verification::Agreed { index, digest: own.whole.0, replicas }
+    let generations = asked.generations.iter().map(|(id, generation)| (*id, *generation)).collect();
+    Verification::Agreed { index, digest: own.whole.0, replicas, generations }
 }
 
 /// The nodes whose digests are equal. What cannot be read is like nothing else.

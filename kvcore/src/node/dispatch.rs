@@ -210,8 +210,19 @@ impl<R> Parts<R> {
             | PeerMessage::ViewChanges { .. }
             | PeerMessage::ViewRequest { .. }
             | PeerMessage::Report(_) => self.control_message(from, message, turn),
-            PeerMessage::Digest { group, replica, index, digest } => {
+            PeerMessage::InstallationRequest { group } => {
                 if let Some(it) = self.touch(group) {
+                    it.report_installation(from, turn);
+                }
+            }
+            PeerMessage::Installation { group, installation } => {
+                if let Some(it) = self.touch(group) {
+                    it.verifier.installation_arrived(&it.raft, from, installation);
+                }
+            }
+            PeerMessage::Digest { group, replica, index, digest, generation } => {
+                if let Some(it) = self.touch(group) {
+                    it.verifier.note_generation(replica, index, generation);
                     it.verifier.digest_arrived(
                         &it.raft,
                         &mut it.proposer,

@@ -81,6 +81,8 @@ impl Shards {
             | PeerMessage::Destroy { group, .. }
             | PeerMessage::Destroyed { group, .. }
             | PeerMessage::Orphan { group, .. }
+            | PeerMessage::InstallationRequest { group }
+            | PeerMessage::Installation { group, .. }
             | PeerMessage::OutlineRequest { group, .. }
             | PeerMessage::Outline { group, .. } => self.of(group),
             PeerMessage::SleepHeartbeat(ref beat) => beat.shards.follower,

@@ -42,6 +42,8 @@ pub enum Rule {
     TargetsAreLearners,
     /// A copy counts only if its digest agrees with those of the voters that stay.
     CopiesAreCompared,
+    /// A rollback reuses a gate only if the old replica still has the generation that was compared.
+    GenerationsAreChecked,
     /// A copy that differs aborts its move.
     MismatchAborts,
     /// A move waits for the voters that stay.

@@ -68,6 +68,11 @@ impl Moves {
         observed: &Observed,
         down: &mut BTreeSet<NodeId>,
     ) -> Option<Observed> {
+        if self.lacks(Rule::GenerationsAreChecked) {
+            let mut report = observed.clone();
+            report.installations.iter_mut().for_each(|it| it.generation = 0);
+            return Some(report);
+        }
         let (step, of_owners) = match self.without? {
             Rule::StayingVotersAreHealthy => (Step::Verified, true),
             Rule::LagIsCheckedAgain => (Step::Verified, false),

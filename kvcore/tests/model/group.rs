@@ -7,7 +7,9 @@ use std::hash::{Hash, Hasher};
 
 use kvcore::Revision;
 use kvcore::configuration::{Configuration, Member};
-use migration::{Copy, Follower, GroupStep, LogIndex, Observed, ReplicaId, Verification};
+use migration::{
+    Copy, Follower, GroupStep, Installation, LogIndex, Observed, ReplicaId, Verification,
+};
 
 use super::known::{NODES, place_of};
 
@@ -25,6 +27,8 @@ pub struct Replica {
     pub is_wrong: bool,
     /// It votes, or did.
     pub has_voted: bool,
+    /// How often its data was replaced.
+    pub generation: u64,
 }
 
 /// What the leader keeps in memory.
@@ -60,7 +64,7 @@ impl Group {
         let mut replicas = [const { None }; NODES];
         for owner in owners {
             let (id, has) = (owner.replica, LogIndex(1));
-            let replica = Replica { id, has, is_wrong: false, has_voted: true };
+            let replica = Replica { id, has, is_wrong: false, has_voted: true, generation: 0 };
             replicas[place_of(owner.node)] = Some(replica);
         }
         let configuration =
@@ -204,7 +208,17 @@ impl Group {
                 copy: Copy::default(),
             }
         };
+        let learners = (0..NODES).filter(|place| lives(*place)).filter_map(|it| self.member_at(it));
+        let installation = |it: &Replica| Installation {
+            replica: it.id,
+            generation: it.generation,
+            applied: it.has,
+        };
+        let installations =
+            learners.filter(|it| it.has_voted && !now.is_voter(it.id)).map(installation);
         Some(Observed {
+            installations: installations.collect(),
+            is_mismatch_known: false,
             leader: leader.replica,
             last: self.last,
             committed: self.last,
@@ -231,8 +245,10 @@ impl Group {
         let verification = match wrong {
             Some(member) => Verification::Differs { index, member, range: String::new() },
             None => {
-                let replicas = compared.map(|replica| replica.id).collect();
-                Verification::Agreed { index, digest: 0, replicas }
+                let replicas = compared.clone().map(|replica| replica.id).collect();
+                let generations =
+                    compared.map(|replica| (replica.id, replica.generation)).collect();
+                Verification::Agreed { index, digest: 0, replicas, generations }
             }
         };
         if let Some(leader) = &mut self.leader {
@@ -267,7 +283,9 @@ impl Hash for Group {
         let Some(leader) = &self.leader else { return };
         (leader.replica, &leader.gone).hash(hasher);
         match &leader.verification {
-            Some(Verification::Agreed { index, replicas, .. }) => (index, replicas).hash(hasher),
+            Some(Verification::Agreed { index, generations, .. }) => {
+                (index, generations).hash(hasher)
+            }
             Some(Verification::Differs { index, member, .. }) => (index, member).hash(hasher),
             None => {}
         }

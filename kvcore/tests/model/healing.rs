@@ -87,7 +87,7 @@ impl Moves {
         let nodes = places().flat_map(|it| [Action::Start(it), Action::Judge(it)]);
         let copy = |place| Action::Copy { place, is_wrong: false };
         // Nobody hears by the log that he was removed: that is never to be relied on.
-        let replicas = places().flat_map(|it| [Action::Follow(it), copy(it)]);
+        let replicas = places().flat_map(|it| [Action::Follow(it), copy(it), Action::Scrub(it)]);
         let order = |replica| Action::Order { replica, by_deposed: false, is_late: false };
         let mut actions = (first.into_iter())
             .chain(nodes)

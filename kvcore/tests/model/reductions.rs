@@ -26,6 +26,9 @@ pub fn simplify_cluster(state: &mut ClusterState) {
             // Whether replicas have agreed counts later on, and not where.
             let anywhere = |_| Gate { index: LogIndex(0), digest: 0 };
             moved.gate = moved.gate.map(anywhere);
+            if let Some(earlier) = &mut moved.earlier_gate {
+                earlier.gate = anywhere(earlier.gate);
+            }
             moved.after_swap = moved.after_swap.map(anywhere);
             // Each way into this step sets it anew.
             moved.watermark =

@@ -208,6 +208,10 @@ pub enum Action {
         /// Whether the copy differs from what it was made of.
         is_wrong: bool,
     },
+    /// An old replica takes a snapshot during the grace period, which goes wrong.
+    Reinstall(usize),
+    /// An operator repairs an old replica that was found to differ.
+    Scrub(usize),
     /// A replica is elected where nobody leads.
     Elect(usize),
     /// A replica is elected though the leader lives, which is cut off and does not hear of it.

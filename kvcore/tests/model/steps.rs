@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use kvcore::cluster::ClusterCommand;
 use kvcore::configuration::Member;
-use migration::{GroupStep, Move, ReplicaId, Step};
+use migration::{GroupStep, Move, Plan, ReplicaId, Step, Verification};
 
 use super::decisions::compares;
 use super::group::Replica;
@@ -42,10 +42,11 @@ pub fn possible(state: &State, actions: &mut Vec<Action>) {
 
     for place in 0..NODES {
         actions.extend([Action::Follow, Action::Elect, Action::End].map(|act| act(place)));
-        actions.extend([Action::Start, Action::Judge].map(|act| act(place)));
+        actions.extend([Action::Start, Action::Judge, Action::Scrub].map(|act| act(place)));
         actions.push(Action::Copy { place, is_wrong: false });
         let rarely = [
             (left.wrong_copies, Action::Copy { place, is_wrong: true }),
+            (left.wrong_copies, Action::Reinstall(place)),
             (left.stops, Action::Stop(place)),
             (left.losses, Action::Lose(place)),
             (left.old_views, Action::FallBehind(place)),
@@ -86,6 +87,8 @@ impl Moves {
             Action::Write(places) => write(&mut next, places),
             Action::Follow(place) => follow(&mut next, *place),
             Action::Copy { place, is_wrong } => copy(&mut next, *place, *is_wrong),
+            Action::Reinstall(place) => reinstall(&mut next, *place),
+            Action::Scrub(place) => scrub(&mut next, *place),
             Action::Elect(place) => state.group.leader.is_none() && elect(&mut next, *place),
             Action::Depose(place) => depose(&mut next, *place),
             Action::StepDown => state.deposed.is_some() && next.deposed.take().is_some(),
@@ -282,9 +285,47 @@ fn copy(state: &mut Successor<'_>, place: usize, is_wrong: bool) -> bool {
         state.left.wrong_copies -= u8::from(is_wrong && !source.is_wrong);
         let has = state.group.last;
         state.group.replicas[place] =
-            Some(Replica { id: member.replica, has, is_wrong, has_voted: false });
+            Some(Replica { id: member.replica, has, is_wrong, has_voted: false, generation: 0 });
     }
     may
+}
+
+/// A replica that is replaced after it has passed a gate is found only after the swap, in every kind of plan. So this
+/// happens only while no plan is moving.
+fn reinstall(state: &mut Successor<'_>, place: usize) -> bool {
+    let may = is_old_learner(state, place)
+        && state.group.leader.is_some()
+        && !state.cluster.plans.iter().any(Plan::is_moving);
+    if may {
+        state.left.wrong_copies -= 1;
+        install(state, place, true);
+    }
+    may
+}
+
+fn scrub(state: &mut Successor<'_>, place: usize) -> bool {
+    let found = state.group.leader.as_ref().and_then(|it| it.verification.as_ref());
+    let differs = matches!(found, Some(Verification::Differs { member, .. }) if member.node == node_at(place));
+    let may = differs && is_old_learner(state, place);
+    if may {
+        install(state, place, false);
+    }
+    may
+}
+
+fn is_old_learner(state: &State, place: usize) -> bool {
+    let is_old = |it: &Replica| it.has_voted && !state.group.configuration.is_voter(it.id);
+    state.lives(place) && state.group.member_at(place).is_some_and(is_old)
+}
+
+fn install(state: &mut Successor<'_>, place: usize, is_wrong: bool) {
+    state.group.catch_up(place);
+    if let Some(replica) = &mut state.group.replicas[place] {
+        (replica.is_wrong, replica.generation) = (is_wrong, replica.generation + 1);
+    }
+    if let Some(leader) = &mut state.group.leader {
+        leader.verification.take_if(|it| !is_wrong && matches!(it, Verification::Differs { .. }));
+    }
 }
 
 /// Whoever is at least as far as a majority may lead.

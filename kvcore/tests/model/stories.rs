@@ -102,6 +102,36 @@ fn without_rule_copies_are_compared() {
     fails_without(Rule::CopiesAreCompared, Bounds { wrong_copies: 1, ..PLAN }, Invariant::I8);
 }
 
+/// A plan up to where its new owner serves, and the old replica is kept.
+fn until_serving() -> Vec<Action> {
+    [&UNTIL_RETIREMENT[..11], &[PROPOSE]].concat()
+}
+
+#[test]
+fn a_rollback_publishes_without_a_comparison_and_deletes_nothing_without_one() {
+    let bounds = Bounds { plans: 2, ..PLAN };
+    let (model, mut state) = (Moves::new(bounds, None), State::founded(&bounds));
+    let rollback = [Action::RollBack, PROPOSE, PROPOSE, PROPOSE];
+    for action in [&until_serving()[..], &rollback].concat() {
+        state = model.next(&state, &action).unwrap_or_else(|| panic!("{action:?} is impossible"));
+    }
+    assert_eq!(state.cluster.epoch().get(), 3);
+    let (way, _) = model.healing(&state);
+    let position = |is_wanted: fn(&Action) -> bool| way.iter().position(is_wanted).unwrap();
+    assert!(
+        position(|it| *it == Action::Compare) < position(|it| matches!(it, Action::Order { .. }))
+    );
+}
+
+#[test]
+fn a_rollback_never_returns_to_an_old_replica_that_was_replaced_wrongly() {
+    let bounds = Bounds { plans: 2, wrong_copies: 1, ..PLAN };
+    let way = [until_serving(), vec![Action::Reinstall(0)]].concat();
+    let explored = Moves::new(bounds, None).after(&way).explore();
+    assert!(explored.broken.is_none() && explored.taken.rollbacks > 0, "{explored}");
+    fails_after(&way, Rule::GenerationsAreChecked, bounds, Invariant::I8);
+}
+
 #[test]
 fn without_rule_copies_come_first() {
     fails_without(Rule::CopiesComeFirst, PLAN, Invariant::I8);

@@ -4,10 +4,13 @@
 //! `--now` concerns its own changes alone: it starts only while nothing else is staged, and leaves nothing
 //! staged that it could not apply, so that no later plan brings it along.
 
+use std::time::{Duration, Instant};
+
 use kvapi::plans::{
     ChangeRequest, Done, DraftAnswer, PLAN_CLEAR_PATH, PLAN_PATH, PLAN_STAGE_PATH, StageRequest,
 };
-use kvapi::{Client, ClientError};
+use kvapi::{Client, ClientError, NodeStatus};
+use placement::NodeName;
 use serde_json::json;
 
 use crate::commands::plan::{self, Following, MOVES_DATA, Overrides};
@@ -15,6 +18,10 @@ use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
 use crate::interrupts::Interrupts;
 use crate::output::{self, Format, note};
+
+/// How long a node that has just started may take to register, and how often that is checked.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
+const REGISTRATION_POLL: Duration = Duration::from_millis(250);
 
 /// Whether the change is applied at once.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -48,6 +55,38 @@ impl When {
     /// Nothing is staged by a command that could not go on to apply it.
     pub fn check(&self) -> Result<(), Failure> {
         if self.now { output::require_confirmable(MOVES_DATA, self.yes) } else { Ok(()) }
+    }
+
+    /// With `--now`, waits a while until the nodes are `registered`: they may have been started a moment ago. If they
+    /// do not register, the cluster's own error says what is missing.
+    pub async fn await_nodes(
+        &self,
+        client: &Client,
+        what: &str,
+        registered: impl Fn(&[NodeStatus]) -> bool,
+    ) {
+        let deadline = Instant::now() + REGISTRATION_TIMEOUT;
+        let mut is_reported = false;
+        while self.now
+            && Instant::now() < deadline
+            && client.status().await.is_ok_and(|status| !registered(&status.nodes))
+        {
+            if !std::mem::replace(&mut is_reported, true) {
+                note(&format!(
+                    "waiting up to {} s for {what} to register",
+                    REGISTRATION_TIMEOUT.as_secs()
+                ));
+            }
+            tokio::time::sleep(REGISTRATION_POLL).await;
+        }
+    }
+
+    /// As [`When::await_nodes`], for nodes with these names.
+    pub async fn await_names(&self, client: &Client, names: &[NodeName]) {
+        let what = names.iter().map(NodeName::as_str).collect::<Vec<_>>().join(", ");
+        let registered =
+            |nodes: &[NodeStatus]| names.iter().all(|name| nodes.iter().any(|it| it.name == *name));
+        self.await_nodes(client, &what, registered).await;
     }
 
     /// The same, but followed until nothing of the plan is left to do.

@@ -461,7 +461,8 @@ fn disks(status: &ClusterStatus) -> Line {
 
 /// How many nodes a statement is about, if it is not about all.
 fn on_those_that_answer(status: &ClusterStatus) -> String {
-    match (answers(status).count(), status.nodes.len()) {
+    let nodes = status.nodes.iter().filter(|node| node.state != NodeState::Removed);
+    match (nodes.clone().filter(|node| node.info.is_some()).count(), nodes.count()) {
         (heard, all) if heard < all => format!(" ({heard} of {all} nodes responded)"),
         _ => String::new(),
     }

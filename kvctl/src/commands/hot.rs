@@ -30,20 +30,24 @@ pub async fn run(globals: &Globals, Args { limit }: Args) -> Result<(), Failure>
     }
     let table = |title, keys: &[HotKey], amount: fn(f64) -> String| {
         let row = |it: &HotKey| {
-            let key = it.key.as_deref().or(it.key_b64.as_deref()).unwrap_or_default();
+            let key = match output::key_of(it.key.as_deref(), it.key_b64.as_deref()) {
+                Some(key) => output::key_cell(&key, globals.is_wide()),
+                None => output::hidden_key_cell(),
+            };
             let amount = Cell::new(amount(it.per_second)).set_alignment(CellAlignment::Right);
-            vec![
-                output::key_cell(key.as_bytes(), globals.is_wide()),
-                amount,
-                Cell::new(it.partition),
-            ]
+            vec![key, amount, Cell::new(it.partition)]
         };
         globals.table(&[title, "per second", "partition"], keys.iter().map(row).collect())
     };
     let tables = [
         table("most read", &found.reads, output::rate),
         table("most written", &found.writes, output::rate),
-        table("most bytes", &found.bytes, |bytes| output::bytes(bytes as u64)),
+        table("most bytes", &found.bytes, |bytes| output::bytes(bytes.ceil() as u64)),
     ];
-    output::text(&tables.join("\n"))
+    output::text(&tables.join("\n"))?;
+    let mut keys = found.reads.iter().chain(&found.writes).chain(&found.bytes);
+    if keys.any(|it| it.key.is_none() && it.key_b64.is_none()) {
+        output::note("Keys are hidden if your token may not read them.");
+    }
+    Ok(())
 }

@@ -24,23 +24,28 @@ pub struct Args {
 /// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     args.when.check()?;
-    let nodes = match args.all_spares {
-        true => spares(&globals.client()).await?,
-        false => args.nodes,
+    let client = globals.client();
+    let nodes = if args.all_spares {
+        args.when.await_nodes(&client, "a spare node", |nodes| nodes.iter().any(is_spare)).await;
+        spares(&client).await?
+    } else {
+        args.when.await_names(&client, &args.nodes).await;
+        args.nodes
     };
     let changes = nodes.into_iter().map(|node| ChangeRequest::Join { node }).collect();
     stage(globals, changes, args.when).await
 }
 
+fn is_spare(node: &NodeStatus) -> bool {
+    // One that has just been restarted answers before the others trust it, and one that has just registered may not
+    // have been reached yet.
+    let is_up = node.info.is_some() || node.health == Health::Up;
+    node.stage == NodeStage::Spare && node.state == NodeState::Spare && is_up
+}
+
 async fn spares(client: &Client) -> Result<Vec<NodeName>, Failure> {
     let mut nodes = client.status().await?.nodes;
     nodes.sort_by(|left, right| (&left.zone, &left.name).cmp(&(&right.zone, &right.name)));
-    // One that has just been restarted answers before the others trust it, and one that has just registered may not
-    // have been reached yet.
-    let is_up = |node: &NodeStatus| node.info.is_some() || node.health == Health::Up;
-    let is_spare = |node: &NodeStatus| {
-        node.stage == NodeStage::Spare && node.state == NodeState::Spare && is_up(node)
-    };
     let spares: Vec<NodeName> = nodes.into_iter().filter(is_spare).map(|node| node.name).collect();
     match spares.is_empty() {
         true => {

@@ -4,7 +4,6 @@ use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 use comfy_table::{Cell, CellAlignment};
-use kvapi::batch::decode_base64;
 use kvapi::paths;
 use kvapi::rate_limits::{RATE_LIMITS_PATH, RateLimit, RateLimits};
 
@@ -62,8 +61,15 @@ pub async fn run(globals: &Globals, Args { command }: Args) -> Result<(), Failur
         Command::Set { prefix, limit } => set(prefix, limit.reads, limit.writes).await?,
         Command::Rm { prefix } => {
             let known: RateLimits = client.ask(RATE_LIMITS_PATH).await?;
-            if !known.limits.iter().any(|limit| prefix_of(limit) == prefix.as_bytes()) {
-                let message = format!("no rate limit is set for prefix `{}`", prefix.display());
+            if !known
+                .limits
+                .iter()
+                .any(|limit| prefix_of(limit).as_deref() == Some(prefix.as_bytes()))
+            {
+                let message = format!(
+                    "no rate limit is set for prefix `{}`",
+                    output::printable(prefix.as_bytes())
+                );
                 return Err(Failure::usage(message).with_hint("kvctl limit ls"));
             }
             set(prefix, None, None).await?
@@ -87,9 +93,8 @@ fn unlimited(prefix: OsString) -> RateLimit {
     RateLimit { prefix, prefix_b64, reads: None, writes: None }
 }
 
-fn prefix_of(limit: &RateLimit) -> Vec<u8> {
-    let text = limit.prefix.as_ref().map(|prefix| prefix.clone().into_bytes());
-    text.or_else(|| decode_base64(limit.prefix_b64.as_ref()?)).unwrap_or_default()
+fn prefix_of(limit: &RateLimit) -> Option<Vec<u8>> {
+    output::key_of(limit.prefix.as_deref(), limit.prefix_b64.as_deref())
 }
 
 fn row(limit: &RateLimit, is_wide: bool) -> Vec<Cell> {
@@ -97,7 +102,7 @@ fn row(limit: &RateLimit, is_wide: bool) -> Vec<Cell> {
         let text = number.map_or("unlimited".to_owned(), |number| number.to_string());
         Cell::new(text).set_alignment(CellAlignment::Right)
     };
-    let prefix = limit.prefix.as_deref().or(limit.prefix_b64.as_deref()).unwrap_or_default();
-    let prefix = output::key_cell(prefix.as_bytes(), is_wide);
+    let prefix =
+        prefix_of(limit).map_or_else(output::hidden_key_cell, |it| output::key_cell(&it, is_wide));
     vec![prefix, number(limit.reads), number(limit.writes)]
 }

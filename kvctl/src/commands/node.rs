@@ -127,7 +127,7 @@ async fn maintain(globals: &Globals, node: NodeName, on: bool) -> Result<(), Fai
 
 fn in_words(info: &NodeInfo) -> String {
     let cluster = info.cluster_id.as_deref().unwrap_or("none");
-    let disk = if info.disk_ok { "ok" } else { "not ok: the last disk probe failed or timed out" };
+    let disk = if info.disk_ok { "ok" } else { "below its reserve" };
     let mut text = format!(
         "node         {name} ({id})\n\
          cluster      {cluster}\n\
@@ -136,7 +136,7 @@ fn in_words(info: &NodeInfo) -> String {
          stage        {stage}\n\
          view         epoch {epoch}, revision {revision}, confirmed {age} ms ago\n\
          partitions   {partitions} replicas, {leaders} leaders\n\
-         disk         {disk}; {data} of data, {log} of logs, {free} of {total} free\n\
+         disk         {disk}; {data} of data, {log} of logs, {free} of {total} free{used}\n\
          version      {version}\n",
         name = info.name,
         id = info.id,
@@ -154,6 +154,7 @@ fn in_words(info: &NodeInfo) -> String {
         log = bytes(info.log_bytes),
         free = bytes(info.disk_available),
         total = bytes(info.disk_total),
+        used = info.disk_used_percent().map(|it| format!(" ({it}% used)")).unwrap_or_default(),
         version = info.version,
     );
     for alarm in &info.alarms {

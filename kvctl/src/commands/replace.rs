@@ -33,7 +33,11 @@ pub struct Args {
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let Args { old, new, when } = args;
     match new {
-        Some(new) => stage(globals, vec![ChangeRequest::Replace { old, new }], when).await,
+        Some(new) => {
+            when.check()?;
+            when.await_names(&globals.client(), std::slice::from_ref(&new)).await;
+            stage(globals, vec![ChangeRequest::Replace { old, new }], when).await
+        }
         None => {
             when.check()?;
             await_replacement(&globals.client(), &old).await?;

@@ -3,9 +3,11 @@
 mod watch;
 
 use comfy_table::Cell;
-use kvapi::admin::RedundancyStatus;
+use kvapi::admin::{RedundancyStatus, USAGE_PATH, Usage};
 use kvapi::plans::{MoveStage, PlanPhase};
-use kvapi::{Alarm, Client, ClusterStatus, NodeCondition, NodeInfo, NodeStage, NodeStatus};
+use kvapi::{
+    Alarm, Client, ClientError, ClusterStatus, NodeCondition, NodeInfo, NodeStage, NodeStatus,
+};
 use serde::Serialize;
 
 use crate::commands::plan::bytes;
@@ -23,11 +25,37 @@ pub struct Args {
     watch: bool,
 }
 
+/// What the cluster reports.
+#[derive(Clone, Debug)]
+struct Report {
+    status: ClusterStatus,
+    /// Nodes of 0.2.0 do not report it.
+    usage: Option<Usage>,
+}
+
+impl Report {
+    async fn fetch(client: &Client) -> Result<Self, ClientError> {
+        let (status, usage) = tokio::join!(client.status(), client.ask(USAGE_PATH));
+        Ok(Self { status: status?, usage: usage.ok() })
+    }
+
+    /// The report without the sizes, which change with every write.
+    fn without_sizes(&self) -> Self {
+        let mut status = self.status.clone();
+        for info in status.nodes.iter_mut().filter_map(|node| node.info.as_mut()) {
+            (info.data_bytes, info.disk_total) = (0, 0);
+        }
+        Self { status, usage: None }
+    }
+}
+
 /// The whole answer as JSON.
 #[derive(Debug, Serialize)]
 struct Document<'a> {
     initialised: bool,
     cluster: Option<&'a ClusterStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    usage: Option<Usage>,
     /// The nodes at the endpoints, before there is a cluster.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     nodes: Vec<Surveyed<'a>>,
@@ -47,9 +75,9 @@ struct Surveyed<'a> {
 /// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let client = globals.client();
-    match client.status().await {
-        Ok(status) if args.watch => watch::run(globals, client, status).await,
-        Ok(status) => print(globals, &status),
+    match Report::fetch(&client).await {
+        Ok(report) if args.watch => watch::run(globals, client, report).await,
+        Ok(report) => print(globals, &report),
         Err(error) if error.is_not_initialised() => {
             show_uninitialised(globals, &client, error.problem()).await
         }
@@ -57,19 +85,21 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     }
 }
 
-fn print(globals: &Globals, status: &ClusterStatus) -> Result<(), Failure> {
+fn print(globals: &Globals, report: &Report) -> Result<(), Failure> {
+    let status = &report.status;
     match globals.output {
         Format::Json => output::json(&Document {
             initialised: true,
             cluster: Some(status),
+            usage: report.usage,
             nodes: Vec::new(),
             hint: status.hint.as_deref(),
         }),
-        Format::Table => output::text(&screen(globals, status)),
+        Format::Table => output::text(&screen(globals, report)),
     }
 }
 
-fn screen(globals: &Globals, status: &ClusterStatus) -> String {
+fn screen(globals: &Globals, Report { status, usage }: &Report) -> String {
     let availability = &status.availability;
     let mut text = match availability.is_full {
         true => unbroken_entry("available", &availability.now),
@@ -83,6 +113,7 @@ fn screen(globals: &Globals, status: &ClusterStatus) -> String {
     text.push('\n');
     text.push_str(&nodes(globals, status));
     text.push('\n');
+    text.extend(usage.map(data_line));
     text.push_str(&cluster_lines(status));
     text.push_str(&plan_lines(status));
     if !status.redis_rejected.is_empty() {
@@ -96,12 +127,16 @@ fn screen(globals: &Globals, status: &ClusterStatus) -> String {
 }
 
 fn nodes(globals: &Globals, status: &ClusterStatus) -> String {
-    let columns = ["node", "zone", "health", "state", "replicas", "leaders", "client"];
+    let columns =
+        ["node", "zone", "health", "state", "replicas", "leaders", "data", "disk", "client"];
     let rows = status.nodes.iter().map(|node| {
         let (partitions, leaders) = match &node.info {
             Some(info) => (info.partitions, info.leaders.to_string()),
             None => (node.replicas, "-".to_owned()),
         };
+        let data = node.info.as_ref().map(|info| bytes(info.data_bytes));
+        let disk =
+            node.info.as_ref().and_then(NodeInfo::disk_used_percent).map(|it| format!("{it}%"));
         vec![
             Cell::new(node.name.as_str()),
             Cell::new(node.zone.as_str()),
@@ -109,10 +144,21 @@ fn nodes(globals: &Globals, status: &ClusterStatus) -> String {
             Cell::new(node.state_name()),
             Cell::new(partitions),
             Cell::new(leaders),
+            Cell::new(data.as_deref().unwrap_or("-")),
+            Cell::new(disk.as_deref().unwrap_or("-")),
             Cell::new(&node.client_address),
         ]
     });
     globals.table(&columns, rows.collect())
+}
+
+fn data_line(usage: Usage) -> String {
+    let (keys, size) = (output::count(usage.keys, "key"), bytes(usage.bytes));
+    let missing = match usage.partitions_missing {
+        0 => String::new(),
+        missing => format!(", without {}", output::count(missing, "unreachable partition")),
+    };
+    entry("data", &format!("about {keys} and {size} before replication{missing}"))
 }
 
 fn cluster_lines(status: &ClusterStatus) -> String {
@@ -211,6 +257,15 @@ fn plan_lines(status: &ClusterStatus) -> String {
         let left = left.unwrap_or_default();
         text.push_str(&entry("copied", &format!("{done} of {all}{left}")));
     }
+    let unverified = plan.signals.map_or(0, |signals| signals.unverified);
+    if plan.phase == PlanPhase::Published && unverified > 0 {
+        let left = plan.eta_ms.map(|left| format!(", {} left", output::span(left)));
+        let moves = output::count(unverified, "move");
+        text.push_str(&entry(
+            "verifying",
+            &format!("{moves} after the cut-over{}", left.unwrap_or_default()),
+        ));
+    }
     if let Some(at) = plan.grace_ends_at {
         text.push_str(&entry("grace ends", &output::utc(at)));
     }
@@ -255,7 +310,13 @@ async fn show_uninitialised(
     if globals.output == Format::Json {
         let nodes = addresses.iter().zip(&answers).map(|(address, it)| surveyed(address, it));
         let (nodes, hint) = (nodes.collect(), Some(hint.as_str()));
-        return output::json(&Document { initialised: false, cluster: None, nodes, hint });
+        return output::json(&Document {
+            initialised: false,
+            cluster: None,
+            usage: None,
+            nodes,
+            hint,
+        });
     }
     let rows = addresses.iter().zip(&answers).map(|(address, answer)| match answer {
         Ok(info) => vec![

@@ -100,7 +100,10 @@ fn print(globals: &Globals, tokens: &Tokens) -> Result<(), Failure> {
 fn row(token: &TokenInfo) -> Vec<Cell> {
     let Scopes { read, write, metrics, view, admin } = &token.scopes;
     let keys = |verb: &str, prefixes: &[String]| {
-        prefixes.iter().map(|prefix| format!("{verb} {prefix:?}")).collect::<Vec<_>>()
+        prefixes
+            .iter()
+            .map(|prefix| format!("{verb} \"{}\"", output::printable(prefix.as_bytes())))
+            .collect::<Vec<_>>()
     };
     let flags = [("metrics", metrics), ("view", view), ("admin", admin)];
     let flags = flags.iter().filter(|(_, is_set)| **is_set).map(|(name, _)| (*name).to_owned());

@@ -3,14 +3,21 @@
 use std::ffi::OsString;
 use std::io::{self, Write as _};
 use std::os::unix::ffi::OsStringExt;
+use std::time::{Duration, Instant};
 
-use futures_util::{StreamExt, pin_mut};
-use kvapi::{WatchOptions, Watched, paths};
+use futures_util::StreamExt;
+use kvapi::{WatchOptions, WatchStatus, Watched, paths};
 use serde_json::{Value, json};
+use tokio::time::{MissedTickBehavior, interval};
 
 use crate::exit::Failure;
 use crate::globals::Globals;
-use crate::output::{Format, printable};
+use crate::output::{self, Format, printable};
+
+/// How often the watch's status is checked.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+/// How often a lasting problem is reported.
+const REPEAT_EVERY: Duration = Duration::from_secs(10);
 
 /// Arguments of `watch`.
 #[derive(Debug, clap::Args)]
@@ -33,11 +40,23 @@ pub struct Args {
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     let prefix = args.prefix.into_vec().into();
     let options = WatchOptions { prefix, from: args.from, values: args.values, all: false };
-    let watched = globals.client().watch(options);
-    pin_mut!(watched);
+    let mut watch = globals.client().watch_with_status(options);
+    let mut warnings = Warnings { status: watch.status(), last: None, has_begun: false };
+    let mut checks = interval(CHECK_EVERY);
+    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut stdout = io::stdout().lock();
-    while let Some(watched) = watched.next().await {
-        let watched = watched?;
+    loop {
+        let watched = tokio::select! {
+            watched = watch.next() => match watched {
+                Some(watched) => watched?,
+                None => return Ok(()),
+            },
+            _ = checks.tick() => {
+                warnings.check();
+                continue;
+            }
+        };
+        warnings.has_begun = true;
         if matches!(watched, Watched::Token(_)) && !args.tokens {
             continue;
         }
@@ -48,7 +67,40 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         let written = writeln!(stdout, "{line}").and_then(|()| stdout.flush());
         written.map_err(|error| Failure::of_stdout(&error))?;
     }
-    Ok(())
+}
+
+/// Reports on standard error when the watch misses events, and when it has recovered.
+struct Warnings {
+    status: WatchStatus,
+    /// The problem that was last reported, and when.
+    last: Option<(String, Instant)>,
+    /// A watch that cannot begin fails with its own error.
+    has_begun: bool,
+}
+
+impl Warnings {
+    fn check(&mut self) {
+        let Some(problem) = self.status.problem().filter(|_| self.has_begun) else {
+            let is_fresh = self.status.age().is_none_or(|age| age < REPEAT_EVERY / 2);
+            if self.status.is_connected() && is_fresh && self.last.take().is_some() {
+                output::note("the watch is receiving events again");
+            }
+            return;
+        };
+        if self
+            .last
+            .as_ref()
+            .is_some_and(|(last, at)| *last == problem && at.elapsed() < REPEAT_EVERY)
+        {
+            return;
+        }
+        let missing = match self.status.age().and_then(|age| u64::try_from(age.as_millis()).ok()) {
+            Some(age_ms) => format!("changes of the last {}", output::span(age_ms)),
+            None => "changes".to_owned(),
+        };
+        output::note(&format!("warning: {missing} may be missing: {problem}"));
+        self.last = Some((problem, Instant::now()));
+    }
 }
 
 fn line(watched: &Watched) -> String {

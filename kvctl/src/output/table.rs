@@ -114,10 +114,34 @@ fn width_of(table: &Table) -> usize {
     (widths.iter().map(|width| usize::from(*width) + 2).sum::<usize>()).saturating_sub(2)
 }
 
+const HIDDEN_KEY: &str = "(hidden)";
+
 /// A key, a prefix or a part of one, on one line that leaves room for other columns.
 pub fn key_cell(key: &[u8], is_wide: bool) -> Cell {
-    let key = super::printable(key);
+    let key = unambiguous(&super::printable(key));
     Cell::new(if is_wide { key } else { shortened(&key, KEY_WIDTH_MAX) })
+}
+
+/// The cell of a key that the token may not read.
+pub fn hidden_key_cell() -> Cell {
+    Cell::new(HIDDEN_KEY)
+}
+
+/// Escapes what a table would hide or reorder.
+fn unambiguous(key: &str) -> String {
+    if key.is_empty() {
+        return "''".to_owned();
+    }
+    let is_reserved = key == HIDDEN_KEY || key == "''";
+    let escape = |(at, letter): (usize, char)| match letter {
+        ' ' if at == 0 || at + 1 == key.len() => "\\x20".to_owned(),
+        '(' | '\'' if at == 0 && is_reserved => format!("\\x{:02x}", u32::from(letter)),
+        '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
+            letter.escape_unicode().to_string()
+        }
+        _ => letter.to_string(),
+    };
+    key.char_indices().map(escape).collect()
 }
 
 /// A cell in red, where colours are wanted.
@@ -128,6 +152,12 @@ pub fn alarming(text: &str) -> Cell {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_key_in_a_table_cannot_pass_for_another() {
+        let shown = ["", " a b ", "(hidden)", "(a)", "a\u{202e}"].map(unambiguous);
+        assert_eq!(shown, ["''", "\\x20a b\\x20", "\\x28hidden)", "(a)", "a\\u{202e}"]);
+    }
 
     fn cells(texts: &[&str]) -> Vec<Cell> {
         texts.iter().map(Cell::new).collect()

@@ -83,6 +83,11 @@ fn the_question_names_the_plan_and_is_asked_only_if_the_order_is_possible() {
     assert_eq!(terminal.wait().code(), Some(4));
     assert!(fake.orders().is_empty());
 
+    let finished = Fake::new();
+    finished.answers(MIGRATIONS, &json!({ "plans": [a_plan("finished", &[])] }));
+    let rejected = finished.run(&["migrate", "rollback"]);
+    assert_eq!(rejected.status.code(), Some(4), "{}", stderr(&rejected));
+
     let mut terminal = Terminal::start(&mut fake.command(&["migrate", "rollback"]));
     let seen = wait_for(|| terminal.bytes(), |seen| seen.contains("[y/N]"));
     assert!(seen.contains("This rolls back plan 3 ("), "{seen}");

@@ -108,7 +108,7 @@ impl Evictor {
                 DraftRefusal::DiskSpace(shortage) => shortage.to_string(),
                 refusal => explain(refusal.rule(), refusal.to_string()),
             })?;
-        let order = PlanProposal::of(&prepared.plan, clock::wall_ms());
+        let order = prepared.proposal(view.state.level, clock::wall_ms());
         let order = PlanProposal { kind: PlanKind::Repair, ..order };
         let command = ClusterCommand::Apply(Box::new(order));
         match self.router.cluster(command, deadline).await {

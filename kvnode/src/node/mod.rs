@@ -154,7 +154,9 @@ impl Node {
         };
         let data_dir = config.data_dir.clone();
         let open = move || Database::open(&data_dir, storage);
-        let (database, boot, identity) = tokio::task::spawn_blocking(open).await??;
+        let step = "opening the store, which replays the write-ahead log and needs free disk space";
+        let (database, boot, identity) =
+            start::reporting(step, tokio::task::spawn_blocking(open)).await??;
         // Replaying the write-ahead log has filled memtables, which are flushed now.
         crate::runtime::allocator::trim();
 
@@ -171,7 +173,9 @@ impl Node {
         let memory = Memory::new(config.memory_bytes);
         let core = CoreHandle::new(config.shards, memory.clone());
         let admissions = fence::admissions(&config.data_dir, &core, &alarms)?;
-        fence::announce_start(&admissions, boot.view.as_deref(), &registration, &alarms).await;
+        let announced =
+            fence::announce_start(&admissions, boot.view.as_deref(), &registration, &alarms);
+        start::reporting("recording this start on disk", announced).await;
         let local = LocalNode::new(registration, identity.cluster, view.clone())
             .with_credentials(config.credentials)
             .with_memory(memory.clone())

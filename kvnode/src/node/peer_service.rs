@@ -96,8 +96,16 @@ impl PeerService for PeerCalls {
             }),
             PeerRequest::Events { cursors } => self.later(answerer, async move |store| {
                 let wait_until = deadline.checked_sub(events::ON_THE_WAY).unwrap_or(deadline);
-                store.events(cursors, wait_until).await.into()
+                let mut found = store.events(cursors, wait_until).await;
+                found.confirmations.take_if(|_| !store.has_level(Level::FAILURE_ISOLATION));
+                found.into()
             }),
+            PeerRequest::FindLeaders { partitions } => {
+                let router = Arc::clone(&self.router);
+                tokio::spawn(async move {
+                    answerer.answer(PeerAnswer::Leaders(router.with_leaders(partitions).await));
+                });
+            }
             PeerRequest::RateShares { asked } => {
                 let shares = self.router.store().rate_shares(from, asked);
                 answerer.answer(answer(shares, PeerAnswer::RateShares));

@@ -2,6 +2,8 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::pin::pin;
+use std::time::{Duration, Instant};
 
 use kvcore::{Faults, Settings, Shards};
 use placement::{NodeName, Weight, Zone};
@@ -9,6 +11,22 @@ use storage::{OpenError, StorageSettings};
 use thiserror::Error;
 
 use crate::tls::Credentials;
+
+/// The first report of a slow step, and the longest time between two reports.
+const REPORT_AFTER: Duration = Duration::from_secs(2);
+const REPORT_EVERY_MAX: Duration = Duration::from_secs(30);
+
+/// Waits for a step of the start, and logs that it is still running at growing intervals.
+pub(super) async fn reporting<T>(step: &str, work: impl Future<Output = T>) -> T {
+    let (mut work, began, mut pause) = (pin!(work), Instant::now(), REPORT_AFTER);
+    loop {
+        if let Ok(done) = tokio::time::timeout(pause, &mut work).await {
+            return done;
+        }
+        tracing::info!("still starting after {} s: {step}", began.elapsed().as_secs());
+        pause = (2 * pause).min(REPORT_EVERY_MAX);
+    }
+}
 
 /// What a node is started with.
 #[derive(Clone, Debug)]

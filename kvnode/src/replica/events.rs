@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use kvcore::outline::{Anchor, AppliedLog};
 use kvcore::partition::{Command, KeyEvent, Outlook};
-use kvcore::{Generation, GroupId, Level, LogIndex, Version};
+use kvcore::{Generation, GroupId, Level, LogIndex, Time, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
 use tokio::sync::{Semaphore, broadcast};
@@ -18,7 +18,9 @@ use tokio::time::timeout_at;
 use super::store::LocalStore;
 use crate::core_handle::groups::LocalReplica;
 use crate::core_handle::{ReplyTo, refusal_of};
-use crate::rpc::events::{EventCursor, EventsFound, Kept, PartitionNews};
+use crate::rpc::events::{
+    Confirmation, EventCursor, EventsFound, Kept, PartitionNews, SILENCE_MAX,
+};
 use crate::rpc::messages::PeerRefusal;
 use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
@@ -34,8 +36,6 @@ const EVENT_BYTES: usize = 64;
 /// Pages that are read at a time, for this node and its peers. Together they take an eighth of the pool of watches.
 const PAGES_MAX: usize = 4;
 const PAGE_BYTES_MAX: usize = 1 << 20;
-/// A replica that has not heard from a leader for longer may lack events. Scaled.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// The permits of the pages that are being read.
 #[derive(Clone, Debug)]
@@ -56,6 +56,22 @@ struct Candidate {
     generation: Generation,
     applied: LogIndex,
     is_current: bool,
+    /// Everything that was committed before this time has been applied.
+    complete_at: Option<Time>,
+}
+
+/// A response in the making.
+#[derive(Default)]
+struct Response {
+    found: EventsFound,
+    /// For each cursor: the time until which the response has all of its events.
+    complete_at: Vec<Option<Time>>,
+}
+
+impl Response {
+    fn confirm(&mut self, index: usize, time: Option<Time>) {
+        self.complete_at[index] = self.complete_at[index].max(time);
+    }
 }
 
 /// What a replica has after a cursor.
@@ -107,7 +123,8 @@ impl LocalStore {
         Ok(Kept { log: Some(log), ..kept })
     }
 
-    fn has_level(&self, level: Level) -> bool {
+    /// Whether the cluster has reached a feature level.
+    pub fn has_level(&self, level: Level) -> bool {
         self.view.with(|view| view.is_some_and(|view| view.state.level >= level))
     }
 
@@ -119,26 +136,33 @@ impl LocalStore {
 
     /// What happened after these cursors. Waits until there is something to report, or until the deadline.
     pub async fn events(&self, mut cursors: Vec<EventCursor>, deadline: Instant) -> EventsFound {
+        let arrived_at = clock::now();
         cursors.sort_by_key(|cursor| cursor.partition);
         // Before the gates are armed, so that no notification is missed.
         let mut applied = self.groups.subscribe_applied();
-        let mut found = EventsFound::default();
+        let mut response =
+            Response { complete_at: vec![None; cursors.len()], ..Response::default() };
         let mut indexes: Vec<usize> = (0..cursors.len()).collect();
         let mut quiet = BTreeMap::new();
         loop {
-            let candidates = self.candidates(&cursors, &indexes, &mut found);
-            for (index, seen) in self.read_page(candidates, &mut found).await {
+            let candidates = self.candidates(&cursors, &indexes, &mut response);
+            for (index, seen) in self.read_page(candidates, &mut response).await {
                 cursors[index].seen = seen;
                 quiet.insert(cursors[index].partition, cursors[index]);
             }
-            if !found.is_empty() || Instant::now() >= deadline {
+            if !response.found.is_empty() || Instant::now() >= deadline {
                 break;
             }
-            match timeout_at(deadline.into(), advanced(&mut applied, &cursors)).await {
-                Ok(advanced) => indexes = advanced,
-                Err(_elapsed) => break,
-            }
+            // At the deadline, a last pass over all cursors collects the newest confirmations.
+            let advanced = timeout_at(deadline.into(), advanced(&mut applied, &cursors)).await;
+            indexes = advanced.unwrap_or_else(|_elapsed| (0..cursors.len()).collect());
         }
+        let Response { mut found, complete_at } = response;
+        let confirmation = |(cursor, time): (&EventCursor, Option<Time>)| {
+            Confirmation::new(cursor.partition, time?, arrived_at)
+        };
+        found.confirmations =
+            Some(cursors.iter().zip(complete_at).filter_map(confirmation).collect());
         // The next request then skips the entries that had no events.
         for news in &found.news {
             quiet.remove(&news.partition);
@@ -159,19 +183,24 @@ impl LocalStore {
         &self,
         cursors: &[EventCursor],
         indexes: &[usize],
-        found: &mut EventsFound,
+        response: &mut Response,
     ) -> Vec<Candidate> {
         let (now, silence_max) = (clock::now(), self.view.scaled(SILENCE_MAX));
         let mut candidates = Vec::new();
         for &index in indexes {
             let cursor = cursors[index];
             let Some(replica) = self.replica(cursor.partition) else {
-                found.elsewhere.push(cursor.partition);
+                response.found.elsewhere.push(cursor.partition);
                 continue;
             };
-            let is_current = replica.gate.keeps_up(now, silence_max);
+            // Before the applied index is read, so that the index covers this time.
+            let complete_at = match replica.gate.arrive(now, Duration::ZERO) {
+                Some(_lease) => Some(now),
+                None => replica.gate.complete_at(),
+            };
+            let is_current = complete_at.is_some_and(|at| now.since(at) < silence_max);
             if !is_current {
-                found.elsewhere.push(cursor.partition);
+                response.found.elsewhere.push(cursor.partition);
             }
             let (applied, generation) = (replica.gate.watch_applied(), replica.gate.generation());
             if applied > cursor.seen {
@@ -182,7 +211,10 @@ impl LocalStore {
                     generation,
                     applied,
                     is_current,
+                    complete_at,
                 });
+            } else if applied > LogIndex(0) {
+                response.confirm(index, complete_at);
             }
         }
         candidates
@@ -192,7 +224,7 @@ impl LocalStore {
     async fn read_page(
         &self,
         mut candidates: Vec<Candidate>,
-        found: &mut EventsFound,
+        response: &mut Response,
     ) -> Vec<(usize, LogIndex)> {
         if candidates.is_empty() {
             return Vec::new();
@@ -218,12 +250,18 @@ impl LocalStore {
         };
         let Ok(page) = tokio::task::spawn_blocking(read).await else { return Vec::new() };
         let mut quiet = Vec::new();
-        for (Candidate { index, cursor, replica, generation, applied, is_current }, read) in page {
+        for (candidate, read) in page {
+            let Candidate { index, cursor, replica, generation, applied, is_current, complete_at } =
+                candidate;
             let partition = cursor.partition;
             if !self.is_current(partition, &replica, generation) {
                 // Its data was replaced while it was read.
                 continue;
             }
+            if matches!(read, Ok(Found::Nothing | Found::Events { is_complete: true, .. })) {
+                response.confirm(index, complete_at);
+            }
+            let found = &mut response.found;
             match read {
                 Ok(Found::Nothing) => quiet.extend(is_current.then_some((index, applied))),
                 // Versions without events are reported too: a watcher may wait for them.

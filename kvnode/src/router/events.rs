@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use kvcore::GroupId;
 use kvcore::partition::Record;
+use kvcore::{GroupId, Level};
 use placement::{NodeId, PartitionId};
+use rand::seq::SliceRandom;
 use tokio::time::timeout_at;
 
 use super::request::{Read, Request};
@@ -15,6 +16,9 @@ use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
 use crate::rpc::events::{EventCursor, EventsFound, Kept, ON_THE_WAY, Probe};
 use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+
+/// Peers that are queried at a time for the leaders that this node cannot reach.
+const WITNESSES: usize = 4;
 
 /// A request to have a partition's events kept.
 #[derive(Clone, Copy, Debug)]
@@ -73,8 +77,35 @@ impl Router {
         match timeout_at((wait_until + grace).into(), call).await {
             Ok(Ok(PeerAnswer::Events(found))) => found,
             Ok(Ok(PeerAnswer::AnchoredEvents(found, anchors))) => EventsFound { anchors, ..found },
+            Ok(Ok(PeerAnswer::ConfirmedEvents(found, anchors, confirmations))) => {
+                EventsFound { anchors, confirmations: Some(confirmations), ..found }
+            }
             Ok(Ok(_) | Err(_)) | Err(_) => EventsFound { elsewhere, ..EventsFound::default() },
         }
+    }
+
+    /// Those of these partitions whose leader some peer reaches. It queries a few peers at random.
+    pub(crate) async fn with_leaders_elsewhere(
+        &self,
+        partitions: Vec<PartitionId>,
+        deadline: Instant,
+    ) -> Vec<PartitionId> {
+        let view = self.view().filter(|view| view.state.level >= Level::FAILURE_ISOLATION);
+        let Some(view) = view else { return Vec::new() };
+        let failing = self.peers.failing_for();
+        let mut peers: Vec<NodeId> = view.state.nodes.keys().copied().collect();
+        peers.retain(|node| *node != self.node.id());
+        peers.shuffle(&mut rand::rng());
+        peers.sort_by_key(|node| failing.get(node).is_some_and(|time| !time.is_zero()));
+        let query = async |node: NodeId| {
+            let request = PeerRequest::FindLeaders { partitions: partitions.clone() };
+            match self.peers.call(node, request, deadline).await {
+                Ok(PeerAnswer::Leaders(found)) => found,
+                Ok(_) | Err(_) => Vec::new(),
+            }
+        };
+        let responses = join_all(peers.into_iter().take(WITNESSES).map(query)).await;
+        responses.into_iter().flatten().collect()
     }
 
     /// The node to poll for a partition's events: this node if its replica is current, else the node that served them

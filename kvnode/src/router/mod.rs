@@ -255,6 +255,10 @@ impl Router {
     /// The reasons why not.
     pub fn ready(&self) -> Result<(), Vec<String>> {
         let view = self.view().ok_or_else(|| vec!["the cluster is not initialised".to_owned()])?;
+        // The core cannot run meanwhile, so what it knows of leaders is outdated.
+        if self.store.database.is_waiting_for_space() {
+            return Err(vec!["the disk has no free space: waiting for space".to_owned()]);
+        }
         let groups = self.store.groups.load();
         let was_ready = self.was_ready.load(Ordering::Relaxed);
         let local = |group| {

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use kvcore::cluster::Health;
 use kvcore::{GroupId, Level};
@@ -20,6 +21,7 @@ use super::Router;
 use super::coalesce::Coalesced;
 use super::route::{ATTEMPT, no_leader};
 use crate::rpc::error::RequestError;
+use crate::rpc::events::LEADER_SEARCHES_MAX;
 use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::runtime::memory::{Memory, Permit, Pool, Purpose};
 use crate::transport::CallError;
@@ -144,6 +146,19 @@ impl Router {
         }
         self.note_failures(&[partition]);
         Err(no_leader(GroupId::of_partition(partition)))
+    }
+
+    /// Those of these partitions whose leader this node reaches. Concurrent callers share probes.
+    pub(crate) async fn with_leaders(&self, partitions: Vec<PartitionId>) -> Vec<PartitionId> {
+        let probe = async |partition: PartitionId| {
+            let found = self.outages.probes.ask(&partition, Box::pin(self.find_leader(partition)));
+            found.await.then_some(partition)
+        };
+        let is_valid = |partition: &PartitionId| {
+            self.view().is_some_and(|view| (partition.get() as usize) < view.state.replicas.len())
+        };
+        let partitions = partitions.into_iter().take(LEADER_SEARCHES_MAX).filter(is_valid);
+        join_all(partitions.map(probe)).await.into_iter().flatten().collect()
     }
 
     /// Whether any replica confirms that it leads the partition.

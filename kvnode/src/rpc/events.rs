@@ -5,12 +5,17 @@ use std::time::Duration;
 
 use kvcore::outline::{Anchor, AppliedLog};
 use kvcore::partition::{KeyEvent, WriteOutcome};
-use kvcore::{LogIndex, Version};
+use kvcore::{LogIndex, Time, Version};
 use placement::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
 /// Time for an answer to reach the node that asked: it is sent that much before that node gives up.
 pub const ON_THE_WAY: Duration = Duration::from_millis(1500);
+
+/// A replica that has not heard from a leader for longer may lack events, and reports that. Scaled.
+pub const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// Partitions in one request for their leaders.
+pub const LEADER_SEARCHES_MAX: usize = 16;
 
 /// From when on a partition keeps its events.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +53,36 @@ pub struct EventsFound {
     /// For partitions with news, an entry that is at least as new. On the wire, these follow separately.
     #[serde(skip)]
     pub anchors: BTreeMap<PartitionId, Anchor>,
+    /// Until when the partitions are complete with this response. On the wire, these follow separately. Peers send them
+    /// since feature level 14.
+    #[serde(skip)]
+    pub confirmations: Option<Vec<Confirmation>>,
+}
+
+/// A leader has confirmed that a partition had no further events until a certain time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Confirmation {
+    /// The partition.
+    pub partition: PartitionId,
+    /// The time in milliseconds after the arrival of the request, or before it if negative. So a delayed response
+    /// cannot make it look later.
+    pub offset_ms: i32,
+}
+
+impl Confirmation {
+    /// None if the time is too far from the arrival.
+    #[must_use]
+    pub fn new(partition: PartitionId, time: Time, arrived_at: Time) -> Option<Self> {
+        let nanos = i128::from(time.as_nanos()) - i128::from(arrived_at.as_nanos());
+        Some(Self { partition, offset_ms: nanos.div_euclid(1_000_000).try_into().ok()? })
+    }
+
+    /// A lower bound of the time, on the clock of the node that sent the request.
+    #[must_use]
+    pub fn time(self, requested_at: Time) -> Time {
+        let offset = Duration::from_millis(self.offset_ms.unsigned_abs().into());
+        if self.offset_ms < 0 { requested_at - offset } else { requested_at + offset }
+    }
 }
 
 /// What happened in a partition.
@@ -108,6 +143,7 @@ impl EventsFound {
     pub fn size(&self) -> usize {
         let events = self.news.iter().flat_map(|news| &news.events);
         let events: usize = events.map(|event| 24 + event.key.len()).sum();
-        events + 32 * self.news.len() + 4 * (self.gone.len() + self.elsewhere.len())
+        let confirmations = 8 * self.confirmations.as_ref().map_or(0, Vec::len);
+        events + confirmations + 32 * self.news.len() + 4 * (self.gone.len() + self.elsewhere.len())
     }
 }

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::compaction::{CompactionCall, CompactionReport};
-use super::events::{EventCursor, EventsFound, Kept};
+use super::events::{Confirmation, EventCursor, EventsFound, Kept};
 use super::listing::{KeyRange, Listed};
 use super::timings::WriteTimings;
 use crate::observability::hot_keys::HottestKeys;
@@ -147,6 +147,11 @@ pub enum PeerRequest {
     FindScript(ScriptId),
     /// Empty the receiver's script cache. Since feature level 11.
     FlushScripts,
+    /// Report which of these partitions have a leader that the receiver reaches. Since feature level 14.
+    FindLeaders {
+        /// The partitions.
+        partitions: Vec<PartitionId>,
+    },
 }
 
 /// The answer to a [`PeerRequest`].
@@ -220,6 +225,10 @@ pub enum PeerAnswer {
     Transacted(Verdict),
     /// The text of a script, if it is cached. Since feature level 11.
     Script(Option<Bytes>),
+    /// What happened, with [`EventsFound::anchors`] and [`EventsFound::confirmations`]. Since feature level 14.
+    ConfirmedEvents(EventsFound, BTreeMap<PartitionId, Anchor>, Vec<Confirmation>),
+    /// The partitions that have a reachable leader. Since feature level 14.
+    Leaders(Vec<PartitionId>),
 }
 
 /// Who a node is.
@@ -346,7 +355,9 @@ impl PeerRequest {
                 | Self::FlushScripts
                 | Self::SupportedLevel => 512,
                 Self::RecoverGroup0 { gone } => 16 * gone.len(),
-                Self::ReplaceData { partitions } => 4 * partitions.len(),
+                Self::ReplaceData { partitions } | Self::FindLeaders { partitions } => {
+                    4 * partitions.len()
+                }
                 Self::List { partitions, range } => {
                     let after = range.after.as_ref().map_or(0, Bytes::len);
                     4 * partitions.len() + range.prefix.len() + after
@@ -370,9 +381,11 @@ impl From<Kept> for PeerAnswer {
 
 impl From<EventsFound> for PeerAnswer {
     fn from(mut found: EventsFound) -> Self {
-        match std::mem::take(&mut found.anchors) {
-            anchors if anchors.is_empty() => Self::Events(found),
-            anchors => Self::AnchoredEvents(found, anchors),
+        let anchors = std::mem::take(&mut found.anchors);
+        match found.confirmations.take() {
+            Some(confirmations) => Self::ConfirmedEvents(found, anchors, confirmations),
+            None if anchors.is_empty() => Self::Events(found),
+            None => Self::AnchoredEvents(found, anchors),
         }
     }
 }
@@ -414,6 +427,10 @@ impl PeerAnswer {
                 }
                 Self::Events(found) => found.size(),
                 Self::AnchoredEvents(found, anchors) => found.size() + 28 * anchors.len(),
+                Self::ConfirmedEvents(found, anchors, confirmations) => {
+                    found.size() + 28 * anchors.len() + 8 * confirmations.len()
+                }
+                Self::Leaders(partitions) => 4 * partitions.len(),
                 Self::Kept(kept) => kept.log.as_ref().map_or(0, |it| size_of_val(&it.tenures[..])),
                 Self::HotKeys(keys) => keys.size(),
                 Self::RateShares(shares) => rates_size(shares),

@@ -129,10 +129,21 @@ fn restart(
     let (succeeded, down): (Vec<&NodeStatus>, Vec<_>) =
         nodes.iter().filter(is_missed).partition(|node| is_succeeded(node));
     let clear = if view.state.draft.is_empty() { "" } else { "`kvctl plan clear` and " };
-    let replace = |name| format!("{clear}`kvctl replace {name} --now`");
+    let moving = view.state.plans.iter().find(|plan| plan.is_moving());
+    let cancels =
+        moving.map(|it| format!(", which cancels plan {} and stages its changes again", it.id));
+    let cancels = cancels.unwrap_or_default();
+    let replace = |name| format!("{clear}`kvctl replace {name} --now`{cancels}");
+    // A replacement would cancel the drain, and keep a node that the operator wants to be rid of.
+    let is_draining =
+        |node: NodeId| moving.is_some_and(|it| it.changes.contains(&Change::Drain(node)));
+    let remove = |name| format!("{clear}`kvctl remove {name} --now`");
     // Spares hold nothing, and can wait.
     let can_wait = down.iter().all(|node| node.state == NodeState::Spare);
     if let Some(NodeStatus { id, name, .. }) = succeeded.first().filter(|_| can_wait) {
+        if is_draining(*id) {
+            return Some(format!("{name} lost its data while draining: {}", remove(name)));
+        }
         let mut shortages = Shortage::of_replacing(view, reports, *id).into_iter();
         if let Some(shortage) = shortages.find(|it| Some(it.node) == view.state.successor(*id)) {
             let advice = lacks_space(view, shortage);
@@ -168,9 +179,12 @@ fn restart(
              maintenance off {name}`"
         ),
         _ if !availability.is_full || down.len() > 1 => start,
+        NodeStage::Member if is_draining(first.id) => {
+            format!("{start}, so that its drain can finish; if its disk is lost, {}", remove(name))
+        }
         NodeStage::Member if is_displaced => {
             format!(
-                "the node at {name}'s address has a new data directory: if it is {name}'s replacement, run `kvctl replace {name} --now`"
+                "the node at {name}'s address has a new data directory: if it is {name}'s replacement, run `kvctl replace {name} --now`{cancels}"
             )
         }
         NodeStage::Member => format!(

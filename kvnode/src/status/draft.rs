@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use kvcore::Level;
+use kvcore::cluster::PlanProposal;
 use kvcore::decisions::links;
 use kvcore::report::Reports;
 use placement::{Change, NodeId, PlanRefusal, RingPlan};
@@ -78,6 +80,20 @@ pub struct Prepared {
     pub plan: RingPlan,
     /// How much the nodes hold, receive and give up.
     pub sizes: Sizes,
+    /// What the nodes have reported.
+    pub reports: Reports,
+}
+
+impl Prepared {
+    /// The command that starts the plan.
+    #[must_use]
+    pub fn proposal(&self, level: Level, at_ms: u64) -> PlanProposal {
+        let mut proposal = PlanProposal::of(&self.plan, at_ms);
+        if level >= Level::FAILURE_ISOLATION {
+            proposal.snapshot_bytes.clone_from(&self.sizes.snapshots);
+        }
+        proposal
+    }
 }
 
 /// Makes the plan for some changes. It takes time on a large ring, so it is nothing for an async thread.
@@ -108,6 +124,6 @@ pub fn prepare_with(
     let sizes = Sizes::new(view, &plan, &reports);
     match (sizes.shortage, disk_rule) {
         (Some(shortage), DiskRule::Enforce) => Err(DraftRefusal::DiskSpace(shortage)),
-        (None, _) | (_, DiskRule::Ignore) => Ok(Prepared { plan, sizes }),
+        (None, _) | (_, DiskRule::Ignore) => Ok(Prepared { plan, sizes, reports }),
     }
 }

@@ -12,7 +12,7 @@ use kvcore::report::{ALARM_CODES, NodeReport, Part, ReplicaReport, Reports};
 use migration::Plan;
 use placement::NodeId;
 
-use super::plans::{copied_bytes, stage};
+use super::plans::stage;
 use crate::observability::hot_keys::HottestKeys;
 use crate::observability::metrics::gauge;
 use crate::view::View;
@@ -179,7 +179,7 @@ fn plans(text: &mut String, view: &View) {
     let help = "Moves in running plans, by stage.";
     gauge(text, "ringkv_plan_moves", help, &series);
 
-    let bytes = open.iter().map(|plan| copied_bytes(view, plan));
+    let bytes = open.iter().map(|plan| migration::transferred_bytes(plan));
     let (done, total) = bytes.fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
     let paused = open.iter().filter(|plan| plan.paused).count();
     let gauges = [

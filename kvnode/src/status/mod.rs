@@ -5,6 +5,7 @@
 pub mod advice;
 pub(crate) mod changes;
 pub mod draft;
+mod duration;
 pub mod gauges;
 pub(crate) mod node_report;
 pub mod nodes;
@@ -13,17 +14,19 @@ pub mod partitions;
 pub mod plans;
 pub(crate) mod possible;
 pub mod preview;
+mod risks;
 pub mod sizes;
 mod timing;
 mod verdict;
 pub mod words;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kvapi::admin::{
     ClusterStatus, GroupZeroStatus, InitAnswer, NodeStage, NodeStatus, RedundancyStatus,
-    RingHistory, RingHistoryEntry,
+    RingHistory, RingHistoryEntry, Usage,
 };
 use kvapi::upkeep::UpgradeStatus;
 use kvapi::{Directory, DirectoryNode, Health, LeaderHint, LocateAnswer, OwnerHint, RingDocument};
@@ -85,19 +88,19 @@ pub fn located(view: &View, located: &Located) -> LocateAnswer {
 /// The answer of `GET /v1/ring`.
 #[must_use]
 pub fn ring_document(state: &ClusterState, ring: &RingSnapshot) -> RingDocument {
-    let mut nodes: Vec<_> = state.nodes.values().map(directory_node).collect();
+    let mut nodes: Vec<_> = state.nodes.values().map(|it| directory_node(state, it)).collect();
     nodes.sort_by(|one, other| one.name.cmp(&other.name));
     let directory = Directory { revision: state.directory_revision, nodes };
     RingDocument { snapshot: ring.clone(), directory }
 }
 
-fn directory_node(record: &NodeRecord) -> DirectoryNode {
+fn directory_node(state: &ClusterState, record: &NodeRecord) -> DirectoryNode {
     let registration = &record.registration;
     DirectoryNode {
         id: registration.id,
         name: registration.name.clone(),
         zone: registration.zone.clone(),
-        weight: registration.weight.get(),
+        weight: nodes::weight(state, registration),
         client_address: registration.client_address.clone(),
         peer_address: registration.peer_address.clone(),
         health: health(record.health),
@@ -211,6 +214,24 @@ pub fn status(
     }
 }
 
+/// The response to `GET /v1/admin/usage`. Each partition is counted on its most advanced replica.
+#[must_use]
+pub fn usage(view: &View, reports: &Reports) -> Usage {
+    let mut replicas: Vec<_> = reports.values().flat_map(|report| &report.replicas).collect();
+    replicas.retain(|it| it.raft.applied > 0 && !it.raft.is_set_aside);
+    replicas
+        .sort_by_key(|it| (it.partition, Reverse((it.raft.part == Part::Leader, it.raft.applied))));
+    replicas.dedup_by_key(|it| it.partition);
+    let mut usage = Usage::default();
+    usage.partitions_missing = view.state.ring.partition_bits().count();
+    for replica in replicas {
+        usage.keys = usage.keys.saturating_add(replica.keys);
+        usage.bytes = usage.bytes.saturating_add(replica.bytes);
+        usage.partitions_missing = usage.partitions_missing.saturating_sub(1);
+    }
+    usage
+}
+
 fn redis_rejected(reports: &Reports) -> BTreeMap<String, u64> {
     let mut sums = BTreeMap::<String, u64>::new();
     for (name, count) in reports.values().flat_map(|report| &report.redis_rejected) {
@@ -281,7 +302,11 @@ fn nodes(view: &View, reports: &Reports, with_replicas: bool) -> Vec<NodeStatus>
     let loads = loads(view);
     let status = |record: &NodeRecord| {
         let id = record.registration.id;
-        let mut node = node_status(record, node_state(&view.state, id), loads.get(&id));
+        let mut node = node_status(
+            directory_node(&view.state, record),
+            node_state(&view.state, id),
+            loads.get(&id),
+        );
         if view.state.predecessor(id).is_some() {
             node.stage = NodeStage::Replacement;
         }
@@ -325,8 +350,7 @@ fn loads(view: &View) -> BTreeMap<NodeId, Load> {
     loads
 }
 
-fn node_status(record: &NodeRecord, state: NodeState, load: Option<&Load>) -> NodeStatus {
-    let node = directory_node(record);
+fn node_status(node: DirectoryNode, state: NodeState, load: Option<&Load>) -> NodeStatus {
     let load = load.copied();
     let Load { primaries, copies } = load.unwrap_or_default();
     NodeStatus {

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use kvapi::admin::{Alarm, NodeInfo, NodeStage, NodeStatus, ReplicaInfo, ReplicaRole};
 use kvcore::ClusterId;
-use kvcore::cluster::Registration;
+use kvcore::cluster::{ClusterState, Registration};
 use kvcore::decisions::links;
 use kvcore::report::{AlarmReport, NodeReport, Part, RaftReport, ReplicaReport, Reports};
 use placement::NodeId;
 
 use super::plans::{name_of, with_names};
+use super::sizes::sizes_on_disk;
 use super::verdict::is_down;
 use super::words::all_of;
 use crate::observability::alarms::Standing;
@@ -40,7 +41,7 @@ pub fn info(node: &Reporting<'_>, view: Option<&View>, with_replicas: bool) -> N
         id: registration.id,
         name: registration.name.clone(),
         zone: registration.zone.clone(),
-        weight: registration.weight.get(),
+        weight: view.map_or(registration.weight.get(), |view| weight(&view.state, registration)),
         client_address: registration.client_address.clone(),
         peer_address: registration.peer_address.clone(),
         stage: *stage,
@@ -53,7 +54,7 @@ pub fn info(node: &Reporting<'_>, view: Option<&View>, with_replicas: bool) -> N
             .max(report.vitals.catching_up),
         replicas: with_replicas.then(replicas),
         log_bytes: report.log_bytes,
-        data_bytes: report.data_bytes,
+        data_bytes: data_bytes(report),
         disk_available: report.disk_available,
         disk_total: report.disk_total,
         disk_ok: report.disk_ok,
@@ -61,6 +62,17 @@ pub fn info(node: &Reporting<'_>, view: Option<&View>, with_replicas: bool) -> N
         unix_ms: report.unix_ms,
         alarms: alarms(report, view),
     }
+}
+
+/// A member's weight is the ring's. The weight that a node registers with counts only until it joins.
+pub fn weight(state: &ClusterState, registration: &Registration) -> u32 {
+    state.ring.topology().get(registration.id).map_or(registration.weight, |it| it.weight).get()
+}
+
+/// Table files alone omit what is only in the write-ahead log so far, which may be everything.
+fn data_bytes(report: &NodeReport) -> u64 {
+    let live = sizes_on_disk(report).fold(0, |sum, (_, bytes)| bytes.saturating_add(sum));
+    live.max(report.data_bytes)
 }
 
 fn number(count: usize) -> u32 {

@@ -11,8 +11,8 @@ use kvcore::decisions::survey::Survey;
 use kvcore::report::Reports;
 use placement::{NodeId, NodeName};
 use webui::{
-    Alarm, Cluster, Condition, Health, HotKey, HotKeys, Load, Move, Node, Outcome, Partition, Plan,
-    Preview, Served, Stage, Staged, Step, Traffic, Wait,
+    Alarm, Cluster, Condition, Data, Health, HotKey, HotKeys, Load, Move, Node, Outcome, Partition,
+    Plan, Preview, Served, Stage, Staged, Step, Traffic, Wait,
 };
 
 use super::plans;
@@ -52,7 +52,7 @@ impl Look<'_> {
     #[must_use]
     pub fn cluster(self) -> Cluster {
         let status = self.status;
-        let plan = self.plan();
+        let (plan, usage) = (self.plan(), super::usage(self.view, self.reports));
         let alarm = |it: &kvapi::Alarm| Alarm { code: it.code.clone(), detail: it.detail.clone() };
         Cluster {
             seen_by: self.here.to_string(),
@@ -63,6 +63,11 @@ impl Look<'_> {
             available: status.availability.now.clone(),
             at_risk: status.availability.at_risk.clone(),
             next_step: status.hint.clone(),
+            data: Data {
+                keys: usage.keys,
+                bytes: usage.bytes,
+                partitions_missing: usage.partitions_missing,
+            },
             alarms: status.alarms.iter().map(alarm).collect(),
             nodes: status.nodes.iter().map(|it| self.node(it)).collect(),
             partitions: self.partitions(),
@@ -272,7 +277,7 @@ fn preview(plan: &PlanPreview) -> Preview {
 fn hot_keys(nodes: &BTreeMap<NodeId, HottestKeys>) -> HotKeys {
     let hottest = |ranking: fn(&HottestKeys) -> &Ranking| {
         let keys = add_up(nodes.values(), ranking, HOT_KEYS_MAX).into_iter();
-        keys.map(|(key, rate)| HotKey { key: key.to_vec(), per_second: rate.least }).collect()
+        keys.map(|(key, rate)| HotKey { key: Some(key.to_vec()), per_second: rate.least }).collect()
     };
     HotKeys { reads: hottest(|node| &node.reads), writes: hottest(|node| &node.writes) }
 }

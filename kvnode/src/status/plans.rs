@@ -12,6 +12,7 @@ use kvcore::cluster;
 use kvcore::report::{NodeReport, Reports};
 use migration::{
     Gate, Move, MoveId, Obstacle, Phase, Plan, PlanId, PlanKind, Signals, Stage, Step, WayOut,
+    transferred_bytes,
 };
 use placement::{Change, NodeId, PartitionId};
 
@@ -217,12 +218,6 @@ pub fn summary(view: &View, plan: &Plan) -> PlanSummary {
     }
 }
 
-/// Bytes that a plan has copied, and those that it copies in all.
-pub fn copied_bytes(view: &View, plan: &Plan) -> (u64, u64) {
-    let copied = Copied::of(view, plan);
-    (copied.done, copied.total)
-}
-
 /// How far all copies of a plan are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Copied {
@@ -233,36 +228,15 @@ struct Copied {
 }
 
 impl Copied {
-    /// A copy that has not begun is taken for as large as the mean of those that have.
     fn of(view: &View, plan: &Plan) -> Self {
-        let copies = plan.moves.iter().filter(|moved| moved.gain.is_some());
-        let mut copied = Self::default();
-        let (mut known, mut unknown) = (0, 0);
-        let mut targets = BTreeSet::new();
-        for moved in copies {
-            let progress = &moved.progress;
-            copied.done = copied.done.saturating_add(progress.bytes_done);
-            copied.total = copied.total.saturating_add(progress.bytes_total);
-            match (progress.bytes_total, moved.stage.step()) {
-                (0, Some(Step::Pending | Step::Copying)) => unknown += 1,
-                _ => known += 1,
-            }
-            if moved.stage == Stage::Running(Step::Copying) {
-                let rate = copied.bytes_per_second.saturating_add(progress.bytes_per_second);
-                copied.bytes_per_second = rate;
-                targets.extend(moved.gain.map(|gain| gain.node));
-            }
-        }
-        // Rates are those of the last records, which come in bursts; the throttle holds on the whole.
-        let throttle = view.state.settings.copy_rate(&plan.changes);
-        let at_most = throttle.saturating_mul(targets.len() as u64);
-        copied.bytes_per_second = copied.bytes_per_second.min(at_most);
-        let rest = (copied.total / u64::max(known, 1)).saturating_mul(unknown);
-        copied.total = copied.total.saturating_add(rest);
-        if plan.is_moving() && !plan.paused {
-            copied.eta_ms = eta_ms(copied.done, copied.total, copied.bytes_per_second);
-        }
-        copied
+        let ((done, total), estimate) = (transferred_bytes(plan), view.estimate(plan));
+        let copying = plan.moves.iter().filter(|it| it.stage == Stage::Running(Step::Copying));
+        let targets: BTreeSet<NodeId> = copying.filter_map(|it| Some(it.gain?.node)).collect();
+        // The estimate counts some overhead for each move, and the throttle does not.
+        let at_most =
+            view.state.settings.copy_rate(&plan.changes).saturating_mul(targets.len() as u64);
+        let bytes_per_second = estimate.bytes_per_second.min(at_most).min(done);
+        Self { done, total, bytes_per_second, eta_ms: estimate.left_ms }
     }
 }
 
@@ -401,7 +375,25 @@ fn explain(view: &View, plan: &Plan, it: &Move, reports: &Reports) -> migration:
     if let Some(told) = needed.and_then(|node| cut_off(view, node, reports)) {
         return told;
     }
-    why_move(view, plan, it)
+    set_aside(view, it, reports).unwrap_or_else(|| why_move(view, plan, it))
+}
+
+/// Verification and the swap wait for every owner that stays, and a replica that is set aside never catches up.
+fn set_aside(view: &View, moved: &Move, reports: &Reports) -> Option<migration::Explanation> {
+    let is_set_aside = |node: &NodeId| {
+        let mut replicas = reports.get(node).into_iter().flat_map(|report| &report.replicas);
+        replicas.any(|it| it.partition == moved.partition && it.raft.is_set_aside)
+    };
+    moved.stage.step().filter(|step| *step >= Step::CatchingUp)?;
+    let owners = view.state.replicas_of(moved.partition).iter();
+    let node = owners.filter(|it| Some(**it) != moved.lose).map(|it| it.node).find(is_set_aside)?;
+    Some(migration::Explanation {
+        reason: format!(
+            "the replica on {} is set aside, and must be repaired first",
+            name_of(view, node)
+        ),
+        command: Some("kvctl status".to_owned()),
+    })
 }
 
 /// What a move waits for by the cluster state, with the commands that would be accepted.

@@ -33,6 +33,8 @@ pub struct Shortage {
 #[derive(Debug)]
 pub struct Sizes {
     nodes: BTreeMap<NodeId, NodeSizes>,
+    /// The uncompressed size of each partition that gains a replica.
+    pub snapshots: BTreeMap<PartitionId, u64>,
     /// The first node on which the plan does not fit.
     pub shortage: Option<Shortage>,
     /// Nodes that did not report, so the sizes may be too low.
@@ -46,8 +48,6 @@ pub struct NodeSizes {
     pub before: u64,
     /// Bytes that it receives.
     pub gained: u64,
-    /// The same before compression, which is how they are sent and throttled.
-    pub transferred: u64,
     /// Bytes that it gives up.
     pub lost: u64,
     /// Its disk, if it reported.
@@ -78,7 +78,6 @@ impl Sizes {
                 received.entry(*node).or_default().insert(difference.partition);
                 let sizes = nodes.entry(*node).or_default();
                 sizes.gained = sizes.gained.saturating_add(size.on_disk);
-                sizes.transferred = sizes.transferred.saturating_add(size.uncompressed);
             }
             for node in difference.lost.iter() {
                 let sizes = nodes.entry(*node).or_default();
@@ -103,7 +102,14 @@ impl Sizes {
         let touched = plan.nodes.iter().map(|movement| movement.node);
         let owners = view.ring.nodes().iter().map(|node| node.id);
         let silent: BTreeSet<NodeId> = touched.chain(owners).filter(is_silent).collect();
-        Self { nodes, shortage, silent: silent.into_iter().collect() }
+        let snapshots =
+            received.values().flatten().map(|it| (*it, partitions.get(*it).uncompressed));
+        Self {
+            nodes,
+            snapshots: snapshots.collect(),
+            shortage,
+            silent: silent.into_iter().collect(),
+        }
     }
 
     /// The sizes of one node.
@@ -199,7 +205,7 @@ impl Partitions {
 ///
 /// Below feature level 14, a node reports only the size of all its files. That gives the compression ratio, unless
 /// nothing is flushed yet. What exceeds the uncompressed size is garbage.
-fn sizes_on_disk(report: &NodeReport) -> impl Iterator<Item = (&ReplicaReport, u64)> {
+pub(super) fn sizes_on_disk(report: &NodeReport) -> impl Iterator<Item = (&ReplicaReport, u64)> {
     let uncompressed = sum(report.replicas.iter().map(|it| it.bytes));
     let estimate = move |bytes: u64| match (1..uncompressed).contains(&report.data_bytes) {
         true => {

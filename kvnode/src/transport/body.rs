@@ -46,6 +46,8 @@ const TAG_OUTLINE_REQUEST: u8 = 15;
 const TAG_OUTLINE: u8 = 16;
 const TAG_SLEEP_HEARTBEAT: u8 = 17;
 const TAG_SLEEP_RESPONSE: u8 = 18;
+const TAG_INSTALLATION_REQUEST: u8 = 19;
+const TAG_INSTALLATION: u8 = 20;
 
 /// Why a body is none.
 #[derive(Debug, Error)]
@@ -90,6 +92,8 @@ pub fn message_size(message: &PeerMessage) -> usize {
             | PeerMessage::Destroy { .. }
             | PeerMessage::Destroyed { .. }
             | PeerMessage::OutlineRequest { .. }
+            | PeerMessage::InstallationRequest { .. }
+            | PeerMessage::Installation { .. }
             | PeerMessage::Orphan { .. } => 0,
             PeerMessage::Outline { outline, .. } => size_of_val(&outline.tenures[..]),
             PeerMessage::GroupHeartbeats { sent: _, heartbeats: groups }
@@ -138,6 +142,8 @@ pub fn message_items(message: &PeerMessage) -> usize {
         | PeerMessage::OutlineRequest { .. }
         | PeerMessage::Outline { .. }
         | PeerMessage::SleepResponse(_)
+        | PeerMessage::InstallationRequest { .. }
+        | PeerMessage::Installation { .. }
         | PeerMessage::Orphan { .. } => 1,
         PeerMessage::SleepHeartbeat(beat) => 1 + beat.asleep.len(),
         PeerMessage::Report(reports) => 1 + reports.len(),
@@ -182,8 +188,14 @@ pub fn append_message(body: &mut Vec<u8>, message: &PeerMessage) {
             append_value(body, TAG_SNAPSHOT_TAKING, &(group, replica, progress));
         }
         PeerMessage::Report(reports) => append_value(body, TAG_REPORT, reports),
-        PeerMessage::Digest { group, replica, index, digest } => {
-            append_value(body, TAG_DIGEST, &(group, replica, index, digest));
+        PeerMessage::Digest { group, replica, index, digest, generation } => {
+            append_value(body, TAG_DIGEST, &(group, replica, index, digest, generation));
+        }
+        PeerMessage::InstallationRequest { group } => {
+            append_value(body, TAG_INSTALLATION_REQUEST, group)
+        }
+        PeerMessage::Installation { group, installation } => {
+            append_value(body, TAG_INSTALLATION, &(group, installation));
         }
         PeerMessage::Destroy { group, replica, index } => {
             append_value(body, TAG_DESTROY, &(group, replica, index));
@@ -269,8 +281,15 @@ fn parse_message(tag: u8, group: GroupId, bytes: &[u8]) -> Result<PeerMessage, B
         }
         TAG_REPORT => Ok(PeerMessage::Report(codec::decode::<Vec<GroupReport>>(bytes)?)),
         TAG_DIGEST => {
-            let (group, replica, index, digest) = codec::decode(bytes)?;
-            Ok(PeerMessage::Digest { group, replica, index, digest })
+            let (group, replica, index, digest, generation) = codec::decode(bytes)?;
+            Ok(PeerMessage::Digest { group, replica, index, digest, generation })
+        }
+        TAG_INSTALLATION_REQUEST => {
+            Ok(PeerMessage::InstallationRequest { group: codec::decode(bytes)? })
+        }
+        TAG_INSTALLATION => {
+            let (group, installation) = codec::decode(bytes)?;
+            Ok(PeerMessage::Installation { group, installation })
         }
         TAG_DESTROY => {
             let (group, replica, index) = codec::decode(bytes)?;

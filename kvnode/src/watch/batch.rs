@@ -10,6 +10,7 @@ use placement::{NodeId, PartitionId};
 
 use super::Scope;
 use super::budget::{Charge, Part};
+use super::freshness::Freshness;
 use super::token::Position;
 
 /// The allocations of a batch, a token or a key, beyond their contents.
@@ -36,10 +37,19 @@ pub(super) struct Batch {
     _charge: Charge,
 }
 
-/// An encoded resume token.
+/// The contents of a `progress` event.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Progress {
+    /// The token that resumes after everything sent so far.
+    pub token: String,
+    /// How fresh that is.
+    pub freshness: Freshness,
+}
+
+/// A queued `progress` event.
 #[derive(Debug)]
 pub(super) struct Token {
-    pub text: Arc<str>,
+    pub progress: Arc<Progress>,
     pub created_at: Instant,
     _charge: Charge,
 }
@@ -61,9 +71,11 @@ impl Batch {
 }
 
 impl Token {
-    pub fn new(position: &Position, queues: &Part) -> Arc<Self> {
-        let text: Arc<str> = position.encode().into();
-        let charge = queues.charge(OVERHEAD_BYTES + text.len());
-        Arc::new(Self { text, created_at: Instant::now(), _charge: charge })
+    pub fn new(position: &Position, freshness: Freshness, queues: &Part) -> Arc<Self> {
+        let token = position.encode();
+        let lists = size_of_val(&freshness.behind[..]) + size_of_val(&freshness.unavailable[..]);
+        let charge = queues.charge(OVERHEAD_BYTES + token.len() + lists);
+        let progress = Arc::new(Progress { token, freshness });
+        Arc::new(Self { progress, created_at: Instant::now(), _charge: charge })
     }
 }

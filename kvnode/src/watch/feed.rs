@@ -3,12 +3,14 @@
 use std::time::{Duration, Instant};
 
 use kvcore::outline::Anchor;
-use kvcore::{LogIndex, Version};
+use kvcore::{LogIndex, Time, Version};
 use placement::{NodeId, PartitionId};
 
 use super::anchors::{Anchored, Verdict};
+use super::freshness::Evidence;
 use crate::rpc::error::RequestError;
 use crate::rpc::events::{EventCursor, Kept};
+use crate::runtime::clock;
 
 /// How often retention is renewed. It lasts 15 minutes.
 const RENEW_EVERY: Duration = Duration::from_secs(210);
@@ -36,6 +38,7 @@ pub(super) struct Feed {
     /// The node that last served the partition. Earlier events and values are read there.
     pub origin: NodeId,
     pub anchored: Anchored,
+    pub evidence: Evidence,
     /// When the last watcher left.
     pub unwatched_since: Option<Instant>,
     pub poll: Poll,
@@ -80,6 +83,7 @@ impl Feed {
             kept_after: Version(0),
             origin: here,
             anchored: Anchored::default(),
+            evidence: Evidence::default(),
             unwatched_since: None,
             poll: Poll { request: None, failed: Vec::new(), failed_passes: 0, retry_at: now },
             renewal: Renewal {
@@ -120,6 +124,7 @@ impl Feed {
         self.origin = node;
         self.poll.failed.clear();
         self.poll.failed_passes = 0;
+        self.evidence.follow(clock::now());
     }
 
     /// Every replica has failed.
@@ -137,10 +142,19 @@ impl Feed {
             && !self.is_unavailable()
     }
 
-    /// The leader has confirmed the renewal in progress.
-    pub fn renewed(&mut self, partition: PartitionId, kept: Kept, leader: NodeId, now: Instant) {
+    /// The leader has confirmed the renewal in progress, which was `requested_at` that time.
+    pub fn renewed(
+        &mut self,
+        partition: PartitionId,
+        kept: Kept,
+        leader: NodeId,
+        requested_at: Time,
+    ) {
+        let now = Instant::now();
         if !std::mem::replace(&mut self.is_started, true) {
             (self.through, self.kept_since, self.origin) = (kept.since, kept.since, leader);
+            self.evidence.confirm(requested_at);
+            self.evidence.follow(clock::now());
         }
         self.kept_after = self.kept_after.max(kept.after);
         self.anchored.set_log(kept.log);
@@ -173,10 +187,17 @@ impl Feed {
         // The token may be from a node that was ahead of this one. A leader that has committed a command since is not behind.
         let is_log_current = self.renewal.succeeded_at.is_some_and(|at| at >= since);
         let verdict = self.anchored.check(anchor, is_log_current);
-        if verdict == Verdict::Unknown && self.renewal.failures == 0 {
-            self.renewal.due_at = self.renewal.due_at.min(since);
+        if verdict == Verdict::Unknown {
+            self.renew_after(since);
         }
         verdict
+    }
+
+    /// Requests a renewal that begins after `since`, unless the last renewal has failed.
+    pub fn renew_after(&mut self, since: Instant) {
+        if self.renewal.failures == 0 {
+            self.renewal.due_at = self.renewal.due_at.min(since);
+        }
     }
 }
 

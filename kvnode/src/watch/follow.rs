@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use kvcore::Time;
 use placement::{NodeId, PartitionId};
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
@@ -19,7 +20,10 @@ use super::reader::Advances;
 use super::token::History;
 use super::{Scope, Shared, State, values};
 use crate::rpc::error::RequestError;
-use crate::rpc::events::{EventCursor, EventsFound, Kept, ON_THE_WAY, Probe};
+use crate::rpc::events::{
+    Confirmation, EventCursor, EventsFound, Kept, ON_THE_WAY, Probe, SILENCE_MAX,
+};
+use crate::runtime::clock;
 
 /// A replica without events responds after this long. It bounds the time to notice a paused node.
 const WAIT: Duration = Duration::from_millis(500);
@@ -31,8 +35,11 @@ const ROUND_SPACING: Duration = Duration::from_millis(10);
 const BACKLOG_EVENTS: usize = 1000;
 /// How long after an event its watchers get a token.
 const TICK: Duration = Duration::from_millis(250);
-/// How often they get one if nothing happens.
-const TOKEN_EVERY: Duration = Duration::from_secs(10);
+/// How often peers are queried for the leaders of unavailable partitions, and for how long. Scaled.
+const LEADER_SEARCH_TIME: Duration = Duration::from_secs(1);
+/// A response below both sizes was not cut short, whatever the release and the memory of its sender.
+const WHOLE_RESPONSE_EVENTS: usize = 200;
+const WHOLE_RESPONSE_BYTES: usize = 16 << 10;
 /// A partition is followed for this long after its last watcher, which may return.
 const LINGER: Duration = Duration::from_secs(60);
 /// Renewals in progress at a time.
@@ -57,9 +64,31 @@ enum Attempt {
 
 /// A completed request.
 enum Response {
-    Polled { request: u64, node: NodeId, partitions: Vec<PartitionId>, found: EventsFound },
-    Renewed { partition: PartitionId, began: Instant, kept: Kept, leader: NodeId },
-    NotRenewed { partition: PartitionId, began: Instant, error: RequestError, probe: Option<Probe> },
+    Polled(Polled),
+    Renewed {
+        partition: PartitionId,
+        began: Instant,
+        requested_at: Time,
+        kept: Kept,
+        leader: NodeId,
+    },
+    /// Peers reach the leaders of these partitions.
+    LeadersElsewhere(Vec<PartitionId>),
+    NotRenewed {
+        partition: PartitionId,
+        began: Instant,
+        error: RequestError,
+        probe: Option<Probe>,
+    },
+}
+
+/// A completed poll.
+struct Polled {
+    request: u64,
+    requested_at: Time,
+    node: NodeId,
+    partitions: Vec<PartitionId>,
+    found: EventsFound,
 }
 
 /// The requests in progress.
@@ -68,6 +97,7 @@ struct Requests {
     last_poll: u64,
     /// When the regular polls end. With one deadline, the partitions of a node merge into one poll again.
     wait_until: Instant,
+    next_leader_search: Instant,
 }
 
 /// Follows partitions as long as somebody watches any.
@@ -75,8 +105,13 @@ pub(super) async fn follow(shared: Arc<Shared>) {
     let mut ticks = interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let now = Instant::now();
-    let mut requests = Requests { running: FuturesUnordered::new(), last_poll: 0, wait_until: now };
-    let (mut token_at, mut earliest_round, mut is_round_due) = (now, now, true);
+    let mut requests = Requests {
+        running: FuturesUnordered::new(),
+        last_poll: 0,
+        wait_until: now,
+        next_leader_search: now,
+    };
+    let (mut earliest_round, mut is_round_due) = (now, true);
     loop {
         tokio::select! {
             Some(response) = requests.running.next() => {
@@ -86,11 +121,8 @@ pub(super) async fn follow(shared: Arc<Shared>) {
                 is_round_due = true;
             }
             _ = ticks.tick() => {
-                let is_token_due = token_at.elapsed() >= TOKEN_EVERY;
-                if is_token_due {
-                    token_at = Instant::now();
-                }
-                shared.tick(is_token_due);
+                shared.tick();
+                requests.search_leaders(&shared);
                 is_round_due = true;
             }
             () = shared.changed.notified() => is_round_due = true,
@@ -145,11 +177,31 @@ impl Requests {
             let router = Arc::clone(&shared.router);
             let poll = async move {
                 let partitions = cursors.iter().map(|cursor| cursor.partition).collect();
+                let requested_at = clock::now();
                 let found = router.events(node, cursors, wait_until, grace).await;
-                Response::Polled { request, node, partitions, found }
+                Response::Polled(Polled { request, requested_at, node, partitions, found })
             };
             self.running.push(poll.boxed());
         }
+    }
+
+    /// Queries peers about unavailable partitions, to tell an outage from this node being cut off.
+    fn search_leaders(&mut self, shared: &Shared) {
+        let now = Instant::now();
+        if now < self.next_leader_search {
+            return;
+        }
+        let partitions = shared.state().leaderless_sample();
+        if partitions.is_empty() {
+            return;
+        }
+        let (router, deadline) =
+            (Arc::clone(&shared.router), now + shared.scaled(LEADER_SEARCH_TIME));
+        self.next_leader_search = deadline;
+        let search = async move {
+            Response::LeadersElsewhere(router.with_leaders_elsewhere(partitions, deadline).await)
+        };
+        self.running.push(search.boxed());
     }
 
     /// Returns whether due renewals have to wait for a slot.
@@ -171,8 +223,11 @@ impl Requests {
             let (router, began) = (Arc::clone(&shared.router), now);
             let (is_started, grace) = (feed.is_started, shared.scaled(GRACE));
             let renewal = async move {
+                let requested_at = clock::now();
                 match router.keep_events(partition, began + timeout).await {
-                    Ok((kept, leader)) => Response::Renewed { partition, began, kept, leader },
+                    Ok((kept, leader)) => {
+                        Response::Renewed { partition, began, requested_at, kept, leader }
+                    }
                     Err(error) => {
                         let probe = match is_started {
                             true => None,
@@ -185,6 +240,22 @@ impl Requests {
             self.running.push(renewal.boxed());
         }
         has_more
+    }
+}
+
+impl Polled {
+    /// What the response of an older peer implies: its current replicas have heard from a leader within `silence_max`.
+    fn implied_confirmations(&self, silence_max: Duration) -> Vec<Confirmation> {
+        let events: usize = self.found.news.iter().map(|news| news.events.len()).sum();
+        if events >= WHOLE_RESPONSE_EVENTS || self.found.size() >= WHOLE_RESPONSE_BYTES {
+            return Vec::new();
+        }
+        let elsewhere = BTreeSet::from_iter(&self.found.elsewhere);
+        let current = self.partitions.iter().filter(|partition| !elsewhere.contains(partition));
+        let time = self.requested_at - silence_max;
+        current
+            .filter_map(|partition| Confirmation::new(*partition, time, self.requested_at))
+            .collect()
     }
 }
 
@@ -203,15 +274,28 @@ impl Shared {
     fn take(&self, response: Response) -> usize {
         let (mut state, now) = (self.state(), Instant::now());
         match response {
-            Response::Polled { request, node, partitions, found } => {
-                let (items, advances) = state.polled(request, node, &partitions, found);
+            Response::Polled(mut polled) => {
+                if polled.found.confirmations.is_none() {
+                    let implied = polled.implied_confirmations(self.scaled(SILENCE_MAX));
+                    polled.found.confirmations = Some(implied);
+                }
+                let (items, advances) = state.polled(polled);
                 let count = items.len();
                 state.publish(items, &advances, &self.budget);
                 return count;
             }
-            Response::Renewed { partition, began, kept, leader } => {
+            Response::Renewed { partition, began, requested_at, kept, leader } => {
                 if let Some(feed) = state.renewing(partition, began) {
-                    feed.renewed(partition, kept, leader, now);
+                    feed.renewed(partition, kept, leader, requested_at);
+                }
+            }
+            Response::LeadersElsewhere(partitions) => {
+                for partition in partitions {
+                    if let Some(feed) =
+                        state.feeds.get_mut(&partition).filter(|it| it.is_unavailable())
+                    {
+                        feed.evidence.report_leader(clock::now(), self.limits());
+                    }
                 }
             }
             Response::NotRenewed { partition, began, error, probe } => {
@@ -227,13 +311,13 @@ impl Shared {
         0
     }
 
-    fn tick(&self, is_token_due: bool) {
+    fn tick(&self) {
         let mut state = self.state();
         if let Some(view) = self.router.view() {
             state.meet(History::of(&view));
         }
         state.drop_unwatched_feeds();
-        state.tend_readers(is_token_due, &self.budget);
+        state.tend_readers(Instant::now() + TICK / 2, self.limits(), &self.budget);
         drop(state);
         self.values.remove_idle(values::KEPT_FOR);
     }
@@ -251,13 +335,8 @@ impl State {
     }
 
     /// Advances the feeds of a poll, and returns their new events.
-    fn polled(
-        &mut self,
-        request: u64,
-        node: NodeId,
-        partitions: &[PartitionId],
-        found: EventsFound,
-    ) -> (Vec<Item>, Advances) {
+    fn polled(&mut self, polled: Polled) -> (Vec<Item>, Advances) {
+        let Polled { request, requested_at, node, partitions, found } = polled;
         let (mut items, mut advances) = (Vec::new(), Advances::new());
         for news in found.news {
             let partition = news.partition;
@@ -280,8 +359,14 @@ impl State {
                 self.lose(partition);
             }
         }
+        let received_at = clock::now();
+        for confirmation in found.confirmations.into_iter().flatten() {
+            if let Some(feed) = self.polling(confirmation.partition, request) {
+                feed.evidence.confirm(confirmation.time(requested_at).min(received_at));
+            }
+        }
         let (elsewhere, now) = (BTreeSet::from_iter(found.elsewhere), Instant::now());
-        for &partition in partitions {
+        for partition in partitions {
             let Some(feed) = self.polling(partition, request) else { continue };
             feed.poll.request = None;
             match elsewhere.contains(&partition) {

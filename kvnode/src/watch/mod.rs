@@ -5,6 +5,7 @@
 //!
 //! - `open` registers a watcher, and `watching` is the handle of its connection.
 //! - `follow` drives each `feed`, and passes a `batch` of events to each `reader`; `catch_up` reads what one has missed.
+//! - `freshness` knows how fresh the feeds are, and when watchers should move to another node.
 //! - `values` caches the values that `fetch` reads and `field` encodes.
 //! - `budget` divides the memory, `readers` evicts, and `window` bounds what connections buffer.
 
@@ -16,6 +17,7 @@ mod feed;
 mod fetch;
 mod field;
 mod follow;
+mod freshness;
 mod open;
 mod reader;
 mod readers;
@@ -26,6 +28,7 @@ mod watching;
 mod window;
 
 use std::collections::{BTreeMap, HashMap};
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -39,13 +42,14 @@ use crate::runtime::memory::Purpose;
 use crate::view::View;
 use budget::Budget;
 use feed::Feed;
+use freshness::{Behind, Limits};
 use reader::Reader;
 use slots::Slots;
 use token::History;
 use values::Values;
 
-pub use batch::Item;
-pub use reader::{Interest, Notice};
+pub use batch::{Item, Progress};
+pub use reader::{Interest, Notice, PROGRESS_INTERVALS};
 pub use token::{Position, encode_anchor};
 pub use values::Unavailable;
 pub use watching::{ValueField, Watching};
@@ -69,6 +73,12 @@ pub enum WatchError {
         now: String,
         /// Whether the cluster has lost writes from before the token.
         is_rolled_back: bool,
+    },
+    /// The watch would miss writes on this node, and may work on another.
+    #[error("this node cannot reach the leader of partition {partition}: watch on another node")]
+    CutOff {
+        /// One such partition.
+        partition: PartitionId,
     },
     /// A partition did not answer.
     #[error(transparent)]
@@ -102,6 +112,7 @@ struct State {
     /// What the versions refer to; none before anybody watched.
     history: Option<History>,
     feeds: BTreeMap<PartitionId, Feed>,
+    behind: Behind,
     /// The number of open and opening watches of each scope.
     scopes: HashMap<Scope, usize>,
     readers: BTreeMap<u64, Arc<Reader>>,
@@ -134,6 +145,10 @@ impl Scope {
 
     fn partitions(self) -> impl DoubleEndedIterator<Item = PartitionId> {
         (self.first..self.first + self.count).map(PartitionId::new)
+    }
+
+    fn range(self) -> Range<PartitionId> {
+        PartitionId::new(self.first)..PartitionId::new(self.first + self.count)
     }
 
     /// Whether a token is for these partitions.
@@ -218,6 +233,10 @@ impl Shared {
     /// Scales a timeout with the election timeout.
     fn scaled(&self, time: Duration) -> Duration {
         self.router.store().view.scaled(time)
+    }
+
+    fn limits(&self) -> Limits {
+        Limits::new(|time| self.scaled(time))
     }
 }
 

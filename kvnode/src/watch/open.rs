@@ -9,14 +9,20 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::{timeout, timeout_at};
 
 use super::anchors::Verdict;
+use super::batch::Progress;
 use super::feed::Feed;
+use super::freshness::Limits;
 use super::reader::{CURSOR_BYTES, Cursor, Interest, Reader};
 use super::token::{History, Position};
 use super::{Hold, Scope, Shared, State, WatchError, Watches, Watching, follow};
 use crate::rpc::error::RequestError;
+use crate::runtime::clock;
 
 /// How long a resumed watch waits to learn whether its token has expired. If it learns that later, its stream ends.
 const FIRST_PAGES_WAIT: Duration = Duration::from_millis(500);
+
+/// How long a watch waits for any sign of a leader before its client is sent elsewhere. It outlasts an election. Scaled.
+const CONTACT_WAIT: Duration = Duration::from_millis(2500);
 
 /// A request for a watch.
 struct Opening<'a> {
@@ -42,9 +48,11 @@ enum Awaited {
 /// The result of an attempt to register.
 enum Step {
     Wait(PartitionId, Awaited),
+    /// No leader has been in contact lately.
+    WaitForContact,
     Reject(WatchError),
     /// With the first token, if the watch is new.
-    Registered(Arc<Reader>, Option<Arc<str>>),
+    Registered(Arc<Reader>, Option<Arc<Progress>>),
 }
 
 impl Watches {
@@ -71,17 +79,28 @@ impl Watches {
         let since = Instant::now();
         let mut opening = Opening { scope, history, interest: &interest, from, anchors, since };
         let mut hold = Hold::new(shared, scope);
+        let contact_deadline = deadline.min(since + shared.scaled(CONTACT_WAIT));
         let (reader, first_token, _slot) = loop {
             let slot = match known {
                 Some(_) => Some(shared.resume_slot(scope, deadline).await?),
                 None => None,
             };
+            let progressed = shared.progressed.notified();
             match shared.try_register(&mut opening, &mut hold) {
                 Step::Registered(reader, first_token) => break (reader, first_token, slot),
                 Step::Reject(error) => return Err(error),
                 Step::Wait(partition, awaited) => {
                     drop(slot);
                     shared.wait(partition, awaited, since, deadline).await?;
+                }
+                Step::WaitForContact => {
+                    drop(slot);
+                    shared.changed.notify_one();
+                    if timeout_at(contact_deadline.into(), progressed).await.is_err() {
+                        return Err(WatchError::CutOff {
+                            partition: PartitionId::new(scope.first),
+                        });
+                    }
                 }
             }
         };
@@ -129,7 +148,7 @@ impl Shared {
         if !std::mem::replace(&mut state.is_following, true) {
             tokio::spawn(follow::follow(Arc::clone(self)));
         }
-        if let Some(step) = state.obstacle(opening) {
+        if let Some(step) = state.obstacle(opening, self.limits()) {
             return step;
         }
         let reader = Reader::new(scope, opening.interest.clone(), opening.since, &self.budget);
@@ -137,7 +156,8 @@ impl Shared {
         let mut first_token = None;
         reader.update(|queue| match opening.from {
             None => {
-                first_token = Some(Arc::<str>::from(state.position(scope).encode()));
+                let (token, freshness) = (state.position(scope).encode(), state.freshness(scope));
+                first_token = Some(Arc::new(Progress { token, freshness }));
                 (queue.has_begun, queue.needs_token) = (true, false);
             }
             Some(from) => {
@@ -199,11 +219,19 @@ impl Shared {
 
 impl State {
     /// Why a watch cannot be registered now. All of its feeds must exist.
-    fn obstacle(&mut self, opening: &mut Opening<'_>) -> Option<Step> {
+    fn obstacle(&mut self, opening: &mut Opening<'_>, limits: Limits) -> Option<Step> {
         let scope = opening.scope;
         // Feeds start in order, so the last one saves checks.
         if let Some(partition) = scope.partitions().rfind(|it| !self.feeds[it].is_started) {
             return Some(Step::Wait(partition, Awaited::Start));
+        }
+        // Before any check of the token: a node that is cut off cannot know whether it has expired.
+        let now = clock::now();
+        if let Some(partition) = self.cut_off_from(scope, now, limits) {
+            return Some(Step::Reject(WatchError::CutOff { partition }));
+        }
+        if !self.has_contact(scope, opening.since, now, limits) {
+            return Some(Step::WaitForContact);
         }
         if scope.partitions().all(|it| self.feeds[&it].renewal.succeeded_at.is_none()) {
             return Some(Step::Wait(PartitionId::new(scope.first), Awaited::Retention));

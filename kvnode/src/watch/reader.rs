@@ -8,22 +8,25 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvcore::Version;
 use kvcore::outline::Anchor;
 use kvcore::partition::{Change, KeyEvent};
+use kvcore::{Time, Version};
 use placement::PartitionId;
 use tokio::sync::Notify;
 
 use super::Scope;
-use super::batch::{Batch, Item, Token};
+use super::batch::{Batch, Item, Progress, Token};
 use super::budget::{Budget, Charge, Part};
 use super::token::{ANCHORS_MAX, Position};
 
 /// The memory of one cursor in a half-full B-tree.
 pub(super) const CURSOR_BYTES: usize = 64;
+/// The intervals between `progress` events that a watcher can request. The longest is that of tokens.
+pub const PROGRESS_INTERVALS: RangeInclusive<Duration> =
+    Duration::from_millis(250)..=Duration::from_secs(10);
 /// An empty queue keeps this much capacity.
 const SLOTS_KEPT: usize = 4;
 
@@ -35,8 +38,10 @@ pub(super) type Advances = BTreeMap<PartitionId, RangeInclusive<Version>>;
 pub enum Notice {
     /// A key changed.
     Event(Item),
-    /// The token that resumes after everything sent so far.
-    Progress(Arc<str>),
+    /// A resume token, and how fresh the stream is.
+    Progress(Arc<Progress>),
+    /// The same, when only the freshness is due. A token can be long.
+    Freshness(Arc<Progress>),
 }
 
 /// What a watcher wants to know.
@@ -49,6 +54,8 @@ pub struct Interest {
     /// Whether the watch resumes only with all of its partitions available, and its first token follows all missed
     /// events.
     pub needs_full_resume: bool,
+    /// The longest time between two reports of freshness, if that is less than between tokens.
+    pub progress_interval: Option<Duration>,
 }
 
 impl Interest {
@@ -104,6 +111,12 @@ pub(super) struct Queue {
     pub has_begun: bool,
     pub needs_token: bool,
     has_token_queued: bool,
+    needs_freshness: bool,
+    /// When the last token was queued, and when freshness was, with or without a token.
+    token_at: Instant,
+    freshness_at: Instant,
+    /// The freshness of the last token that the watcher has received.
+    confirmed_at: Option<Time>,
     pub needs_catch_up: bool,
     /// Nothing is queued any more.
     pub is_over: bool,
@@ -119,7 +132,10 @@ pub(super) struct Queue {
 enum Entry {
     /// The range starts at a wanted event.
     Events(Arc<Batch>, Range<usize>),
-    Token(Arc<Token>),
+    Token {
+        token: Arc<Token>,
+        is_sent: bool,
+    },
 }
 
 impl Reader {
@@ -134,6 +150,10 @@ impl Reader {
             has_begun: false,
             needs_token: true,
             has_token_queued: false,
+            needs_freshness: false,
+            token_at: Instant::now(),
+            freshness_at: Instant::now(),
+            confirmed_at: None,
             needs_catch_up: false,
             is_over: false,
             polled_at: Instant::now(),
@@ -185,9 +205,11 @@ impl Queue {
                 }
                 Next::Send(Notice::Event(item))
             }
-            Some(Entry::Token(token)) => {
+            Some(Entry::Token { token, is_sent }) => {
                 (self.has_begun, self.has_token_queued) = (true, false);
-                Next::Send(Notice::Progress(Arc::clone(&token.text)))
+                self.confirmed_at = self.confirmed_at.max(token.progress.freshness.confirmed_at);
+                let notice = if is_sent { Notice::Progress } else { Notice::Freshness };
+                Next::Send(notice(Arc::clone(&token.progress)))
             }
             None if self.is_over => Next::End,
             None => {
@@ -269,10 +291,17 @@ impl Queue {
             let is_stuck = cursor.has_failed && is_unavailable(*partition);
             cursor.after < cursor.target && (self.interest.needs_full_resume || !is_stuck)
         };
-        self.needs_token
+        (self.needs_token || self.needs_freshness)
             && !self.has_token_queued
             && !self.is_over
             && (self.has_begun || !self.cursors.iter().any(is_awaited))
+    }
+
+    /// Requests a token or the freshness if its interval ends before this time.
+    pub fn check_intervals(&mut self, time: Instant) {
+        self.needs_token |= self.token_at + *PROGRESS_INTERVALS.end() < time;
+        self.needs_freshness |=
+            self.interest.progress_interval.is_some_and(|it| self.freshness_at + it < time);
     }
 
     /// Queues a token. `shared` is the token of `heads`.
@@ -283,22 +312,35 @@ impl Queue {
             return;
         } else {
             let mut position = heads.clone();
+            let mut freshness = shared.progress.freshness.clone();
             for (partition, cursor) in &self.cursors {
-                position.versions[(partition.get() - self.scope.first) as usize] = cursor.after;
+                let version = &mut position.versions[(partition.get() - self.scope.first) as usize];
+                if std::mem::replace(version, cursor.after) > cursor.after {
+                    // The feed's confirmation covers events that this watcher has not received.
+                    freshness.confirmed_at = freshness.confirmed_at.min(self.confirmed_at);
+                    freshness.behind.push(*partition);
+                }
             }
+            freshness.behind.sort_unstable();
+            freshness.behind.dedup();
             let unchecked = self.unchecked.iter().take(ANCHORS_MAX / 2);
             position.anchors = unchecked.chain(&heads.anchors).take(ANCHORS_MAX).copied().collect();
-            Token::new(&position, &self.queues_part)
+            Token::new(&position, freshness, &self.queues_part)
         };
-        (self.needs_token, self.has_token_queued) = (false, true);
-        self.entries.push_back(Entry::Token(token));
+        let is_sent = std::mem::take(&mut self.needs_token);
+        (self.needs_freshness, self.has_token_queued, self.freshness_at) =
+            (false, true, Instant::now());
+        if is_sent {
+            self.token_at = self.freshness_at;
+        }
+        self.entries.push_back(Entry::Token { token, is_sent });
     }
 
     /// When the oldest queued entry was created.
     pub fn oldest(&self) -> Option<Instant> {
         self.entries.front().map(|entry| match entry {
             Entry::Events(batch, _) => batch.created_at,
-            Entry::Token(token) => token.created_at,
+            Entry::Token { token, .. } => token.created_at,
         })
     }
 

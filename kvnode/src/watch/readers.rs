@@ -1,17 +1,20 @@
-//! The periodic work for all watchers: tokens, anchors that are still unchecked, and eviction.
+//! The periodic work for all watchers: tokens, unchecked anchors, eviction, and ending the watches of a node
+//! that is cut off.
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use placement::PartitionId;
 
 use super::batch::Token;
 use super::budget::Budget;
 use super::feed::Feed;
+use super::freshness::Limits;
 use super::reader::{Queue, Reader};
 use super::token::Position;
 use super::{Scope, State};
+use crate::runtime::clock;
 
 /// A watcher that has asked for nothing for this long gives way to others.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
@@ -20,16 +23,25 @@ const STALLED_AFTER: Duration = Duration::from_secs(1);
 type Heads = HashMap<Scope, (Position, Arc<Token>)>;
 
 impl State {
-    /// Queues a token for each watcher that has received events since its last token, or for all if `is_token_due`.
-    pub(super) fn tend_readers(&mut self, is_token_due: bool, budget: &Budget) {
+    /// Queues a token for each watcher that has received events since its last token, whose interval ends before
+    /// `due_by`, or whose partitions have fallen behind or caught up.
+    pub(super) fn tend_readers(&mut self, due_by: Instant, limits: Limits, budget: &Budget) {
         self.trim_queues(budget);
         self.trim_cursors(budget);
-        let mut heads = Heads::new();
+        let now = clock::now();
+        let changed = self.update_behind(now, limits);
+        let (mut heads, mut cut_off) = (Heads::new(), HashMap::new());
         let readers: Vec<_> = self.readers.values().cloned().collect();
         for reader in readers {
+            let scope = reader.scope;
+            let is_cut_off = *cut_off
+                .entry(scope)
+                .or_insert_with(|| self.cut_off_from(scope, now, limits).is_some());
             reader.update(|queue| {
                 queue.is_over |= self.check_anchors(&mut queue.unchecked, reader.opened_at);
-                queue.needs_token |= is_token_due;
+                queue.is_over |= is_cut_off;
+                queue.check_intervals(due_by);
+                queue.needs_token |= changed.range(scope.range()).next().is_some();
                 // A partition may have become available.
                 queue.needs_catch_up |= !queue.cursors.is_empty();
                 self.offer_token(queue, reader.scope, &mut heads, budget);
@@ -52,7 +64,7 @@ impl State {
         if queue.is_token_due(is_unavailable) {
             let (position, token) = heads.entry(scope).or_insert_with(|| {
                 let position = self.position(scope);
-                let token = Token::new(&position, &budget.queues);
+                let token = Token::new(&position, self.freshness(scope), &budget.queues);
                 (position, token)
             });
             queue.push_token(position, token);

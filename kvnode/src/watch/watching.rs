@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::task::{JoinError, JoinSet};
 
 use super::Hold;
-use super::batch::Item;
+use super::batch::{Item, Progress};
 use super::catch_up::{Source, read_page};
 use super::reader::{Next, Notice, Reader};
 use super::token::History;
@@ -21,7 +21,7 @@ pub struct Watching {
     reader: Arc<Reader>,
     history: History,
     /// The first token of a new watch. It is not in the queue, which can be dropped.
-    first_token: Option<Arc<str>>,
+    first_token: Option<Arc<Progress>>,
     /// The pages that are being read, and their sources.
     reads: JoinSet<Source>,
     sources: BTreeSet<Source>,
@@ -53,7 +53,7 @@ impl Watching {
         hold: Hold,
         reader: Arc<Reader>,
         history: History,
-        first_token: Option<Arc<str>>,
+        first_token: Option<Arc<Progress>>,
     ) -> Self {
         Self { hold, reader, history, first_token, reads: JoinSet::new(), sources: BTreeSet::new() }
     }

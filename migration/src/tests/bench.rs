@@ -87,6 +87,8 @@ impl Bench {
                 followers: owners[1..].iter().map(follower).collect(),
                 verification: None,
                 gone: Vec::new(),
+                installations: Vec::new(),
+                is_mismatch_known: false,
             },
             down: BTreeSet::new(),
             now_ms: 0,
@@ -203,7 +205,8 @@ impl Bench {
         let close = close.filter(|id| self.observed.is_close(*id, 256));
         let replicas = close.chain([self.observed.leader]).collect();
         let index = self.observed.last;
-        self.observed.verification = Some(Verification::Agreed { index, digest: 7, replicas });
+        self.observed.verification =
+            Some(Verification::Agreed { index, digest: 7, replicas, generations: Vec::new() });
         true
     }
 

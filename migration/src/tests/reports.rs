@@ -40,8 +40,12 @@ fn a_comparison_verifies_a_copy_only_if_it_is_recent_and_leaves_nobody_out() {
         (7, 7, [1, 3, 4], false),
     ] {
         let replicas = asked.map(|it| member(it).replica).into();
-        observed.verification =
-            Some(Verification::Agreed { index: LogIndex(7), digest: 1, replicas });
+        observed.verification = Some(Verification::Agreed {
+            index: LogIndex(7),
+            digest: 1,
+            replicas,
+            generations: Vec::new(),
+        });
         observed.changed_at = LogIndex(changed_at);
         subject.watermark = Some(LogIndex(watermark));
         let gate = next_advance(&subject, &observed, &standing).gate;
@@ -52,6 +56,7 @@ fn a_comparison_verifies_a_copy_only_if_it_is_recent_and_leaves_nobody_out() {
 #[test]
 fn progress_goes_back_when_a_transfer_starts_over_but_not_under_a_new_leader() {
     let mut observed = Bench::new(&[1, 2, 3, 4], &[]).observed;
+    observed.voters.retain(|it| *it != member(4).replica);
     let owners = [1, 2, 3].map(member);
     let (staying, down) = (&owners[..2], &BTreeSet::new());
     let standing = Standing { owners: &owners, staying, down, grace_over: false, now_ms: 5000 };

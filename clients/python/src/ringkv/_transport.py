@@ -96,8 +96,9 @@ class Transport:
         try:
             response = connection.handle_request(request)
             if response.status == 200:
-                request.extensions["timeout"]["read"] = effect.silence
-                return Stream(Listening(connection, response), answer_of(response, []).headers)
+                headers = answer_of(response, []).headers
+                request.extensions["timeout"]["read"] = effect.silence(headers)
+                return Stream(Listening(connection, response), headers)
             pieces = list(response.iter_stream())
         except LOST as error:
             return failure_of(effect.node, error)
@@ -191,8 +192,8 @@ class AsyncTransport:
         try:
             response = await connection.handle_async_request(request)
             if response.status == 200:
-                request.extensions["timeout"]["read"] = effect.silence
                 headers = answer_of(response, []).headers
+                request.extensions["timeout"]["read"] = effect.silence(headers)
                 return Stream(AsyncListening(connection, response), headers)
             pieces = [piece async for piece in response.aiter_stream()]
         except LOST as error:

@@ -174,6 +174,21 @@ class AsyncWatch:
         """The resume token. Pass it to a new watch, in any process, to continue from the current event."""
         return self._watcher.token
 
+    @property
+    def age(self) -> float:
+        """A bound on staleness, in seconds; see `Watch.age`."""
+        return self._watcher.age
+
+    @property
+    def connected(self) -> bool:
+        """Whether the watch has a stream from a node."""
+        return self._watcher.is_connected
+
+    @property
+    def behind(self) -> tuple[int, ...]:
+        """The partitions whose recent events may be missing."""
+        return self._watcher.behind
+
     async def close(self) -> None:
         """Ends the watch."""
         stream = self._watcher.close()

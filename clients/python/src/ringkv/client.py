@@ -256,6 +256,26 @@ class Watch:
         """The resume token. Pass it to a new watch, in any process, to continue from the current event."""
         return self._watcher.token
 
+    @property
+    def age(self) -> float:
+        """A bound on staleness, in seconds: the watch has yielded every write that was acknowledged longer ago.
+
+        It is about two seconds at most while you iterate on a healthy cluster, and grows during an outage. It is
+        `math.inf` before the first confirmation, until the listing after a `restart` is complete, and with nodes of
+        0.2.0. Any thread may read it.
+        """
+        return self._watcher.age
+
+    @property
+    def connected(self) -> bool:
+        """Whether the watch has a stream from a node. A connected watch can still be stale, so check `age`."""
+        return self._watcher.is_connected
+
+    @property
+    def behind(self) -> tuple[int, ...]:
+        """The partitions whose recent events may be missing, as the node last reported them."""
+        return self._watcher.behind
+
     def close(self) -> None:
         """Ends the watch. Another thread may call this while the watch is waiting for an event."""
         stream = self._watcher.close()

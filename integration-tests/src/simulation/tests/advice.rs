@@ -144,7 +144,7 @@ impl Trial {
             ["remove", node] if self.state.ring.topology().get(self.id(node)).is_none() => {
                 return self.order(ClusterCommand::GiveUp(self.id(node)));
             }
-            ["remove", node] => vec![ChangeRequest::Remove { node: name(node) }],
+            ["remove", node, ..] => vec![ChangeRequest::Remove { node: name(node) }],
             ["drain", node] => vec![ChangeRequest::Drain { node: name(node) }],
             ["replace", node, ..] => {
                 vec![ChangeRequest::Replace { old: name(node), new: name(node) }]

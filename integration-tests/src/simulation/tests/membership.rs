@@ -15,6 +15,35 @@ use super::stage::{FOR_EVER, PARTITION, Stage, group, serving_leader, stored};
 use crate::simulation::profile::{MILLIS, SECONDS, Setup};
 
 #[test]
+fn only_a_rollback_reuses_the_gate_at_which_the_old_replica_agreed() {
+    for (level, is_rollback, is_reused) in [
+        (Level::NEWEST, true, true),
+        (Level::NEWEST, false, false),
+        (Level::THIRTEENTH, true, false),
+    ] {
+        let mut stage = Stage::with(Setup { spares: 1, level, ..Setup::scripted(1) });
+        let old = stage.followers()[0];
+        let plan = stage.plan(&[stage.replace(old, 3)]);
+        stage.await_step(Step::Serving);
+        stage.write(stage.leader(), "k", "written to the new owners");
+        if is_rollback {
+            let order = rollback_order(&stage.cluster(), plan, 0).expect("it serves");
+            stage.ordered(ClusterCommand::Apply(Box::new(order)));
+        } else {
+            stage.plan(&[stage.replace(3, old)]);
+        }
+        stage.await_step(Step::Serving);
+        let state = stage.cluster();
+        let [first, second] = [&state.plans[0], &state.plans[1]].map(|it| &it.moves);
+        for (first, second) in first.iter().zip(second) {
+            assert!(second.gate.is_some());
+            assert_eq!(first.gate == second.gate, is_reused, "{level} {is_rollback}: {second:?}");
+        }
+        stage.ends_well();
+    }
+}
+
+#[test]
 fn a_replica_takes_the_place_of_another_and_the_way_back_keeps_what_was_written() {
     let mut stage = Stage::of(3, 1);
     let leader = stage.leader();

@@ -43,6 +43,11 @@ impl Watch {
         Ok(Self { received, _reader: reader })
     }
 
+    /// Waits until the stream has ended.
+    pub async fn ended(&self) {
+        let _ = self.received.clone().wait_for(|it| it.end.is_some()).await;
+    }
+
     /// Waits for an event about a key.
     pub async fn event(&self, kind: EventKind, key: &str) -> anyhow::Result<KeyChange> {
         let mut receiver = self.received.clone();

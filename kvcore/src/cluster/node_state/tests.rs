@@ -58,6 +58,7 @@ impl Cluster {
             changes: plan.changes,
             topology: parts.topology,
             tokens: parts.tokens,
+            snapshot_bytes: Default::default(),
             copies_min: 0,
             at_ms: 2000,
         })

@@ -209,6 +209,7 @@ fn a_rollback_that_leaves_fewer_copies_is_refused_like_any_plan() {
         kind: PlanKind::Rollback(plan),
         base_epoch: log.state.epoch(),
         digest: base.checksum(),
+        snapshot_bytes: Default::default(),
         changes: Vec::new(),
         topology: base.topology().clone(),
         tokens: base.tokens().collect(),

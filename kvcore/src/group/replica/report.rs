@@ -2,16 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use migration::{Copy, CopyTrouble, Follower, Observed};
+use migration::{Copy, CopyTrouble, Follower, Installation, Observed};
 use placement::NodeId;
 use raft::{ProgressState, StateRole};
 
 use super::Replica;
 use crate::cluster::Remnant;
 use crate::configuration::Member;
+use crate::event::Effect;
+use crate::group::Turn;
 use crate::group::summary::{GroupSummary, Role};
 use crate::ids::{LogIndex, LogPosition, ReplicaId, Term};
-use crate::message::CopyFailure;
+use crate::level::Level;
+use crate::message::{CopyFailure, PeerMessage};
 use crate::time::Time;
 
 impl<R> Replica<R> {
@@ -61,14 +64,27 @@ impl<R> Replica<R> {
         }
     }
 
+    /// Reports its generation and applied index to its leader, unless its data cannot be trusted.
+    pub fn report_installation(&self, to: NodeId, turn: &mut Turn<'_, R>) {
+        let (raft, log) = (&self.raft, self.raft.log());
+        if raft.leader_node() != Some(to) || raft.is_damaged() || raft.is_set_aside() {
+            return;
+        }
+        let (generation, applied) = (log.record.generation.get(), log.progress.applied.index);
+        let installation = Installation { replica: raft.id, generation, applied };
+        let message = PeerMessage::Installation { group: raft.group, installation };
+        turn.effects.push(Effect::Send { to, message });
+    }
+
     /// The facts of this leader's group. `is_fit` tells which nodes are well, `gone` which replicas
     /// have said that their data is destroyed.
     pub fn observed(
         &self,
         is_fit: impl Fn(NodeId) -> bool,
         gone: &BTreeSet<ReplicaId>,
-        now: Time,
+        turn: &Turn<'_, R>,
     ) -> Observed {
+        let now = turn.now;
         let configuration = self.raft.configuration();
         let others = configuration.members.iter().filter(|member| member.replica != self.raft.id);
         let learners = configuration.learners.iter().chain(&configuration.learners_next);
@@ -83,6 +99,9 @@ impl<R> Replica<R> {
             followers: others.map(|member| self.follower(*member, &is_fit, now)).collect(),
             verification: self.verifier.last().cloned(),
             gone: gone.iter().copied().filter(|id| !configuration.contains(*id)).collect(),
+            installations: self.verifier.installations(),
+            is_mismatch_known: turn.level >= Level::FAILURE_ISOLATION
+                && self.verifier.difference(&self.raft).is_some(),
         }
     }
 

@@ -6,7 +6,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use migration::{Desired, GroupStep, Move, Next, Observed, Stage, Step, reconcile};
+use migration::{
+    Desired, GroupStep, Move, Next, Observed, Stage, Step, installation_wanted, reconcile,
+};
 use placement::NodeId;
 
 use super::Host;
@@ -20,7 +22,6 @@ use crate::ids::{GroupId, LogIndex, ReplicaId};
 use crate::level::Level;
 use crate::message::{GroupReport, PeerMessage};
 use crate::settings::Settings;
-use crate::time::Time;
 
 /// Orders to destroy, and questions of replicas without a place, are repeated this often: they are
 /// answered within a round trip, and nobody waits for them.
@@ -98,7 +99,7 @@ impl<R> Host<R> {
         turn: &mut Turn<'_, R>,
     ) -> Option<GroupReport> {
         let moves: Vec<OpenMove> = self.desired.moves_of(group).to_vec();
-        let observed = self.observed(group, turn.now)?;
+        let observed = self.observed(group, turn)?;
         let at_leisure = moves.iter().all(|open| is_at_leisure(&open.moved));
         let replica = self.replicas.get_mut(group)?;
         replica.set_leisure(at_leisure, turn);
@@ -140,11 +141,15 @@ impl<R> Host<R> {
     }
 
     /// The facts of a group that this node leads.
-    fn observed(&self, group: GroupId, now: Time) -> Option<Observed> {
+    fn observed(&self, group: GroupId, turn: &Turn<'_, R>) -> Option<Observed> {
         let none = BTreeSet::new();
         let gone = self.desired.gone.get(&group).unwrap_or(&none);
         let replica = self.replicas.get(group)?;
-        Some(replica.observed(|node| node == self.node || self.peers.is_fit(node, now), gone, now))
+        Some(replica.observed(
+            |node| node == self.node || self.peers.is_fit(node, turn.now),
+            gone,
+            turn,
+        ))
     }
 
     fn take_step(&mut self, group: GroupId, step: GroupStep, turn: &mut Turn<'_, R>) {
@@ -206,6 +211,10 @@ impl<R> Host<R> {
     ) {
         if group == GroupId::CLUSTER {
             return;
+        }
+        for member in moves.iter().filter_map(|open| installation_wanted(&open.moved, observed)) {
+            let message = PeerMessage::InstallationRequest { group };
+            turn.effects.push(Effect::Send { to: member.node, message });
         }
         let open = moves.iter().map(|open| (&open.moved, open.lost.as_slice()));
         let wanted = is_comparison_wanted(view.members(group), open, observed);

@@ -278,7 +278,13 @@ fn late_answers_to_an_earlier_comparison_do_not_count() {
     for _ in 0..300 {
         for from in (0..3).filter(|it| *it != leader) {
             let (replica, index) = (summary(&trio, from).replica, LogIndex(1));
-            let late = PeerMessage::Digest { group: group(), replica, index, digest: None };
+            let late = PeerMessage::Digest {
+                group: group(),
+                replica,
+                index,
+                digest: None,
+                generation: Default::default(),
+            };
             trio.deliver(leader, from, late);
         }
         trio.step();

@@ -1,10 +1,13 @@
 //! `kvctl migrate pause`, `resume`, `cancel`, `rollback` and `end-grace`: orders to a plan.
 
+use std::sync::Arc;
+
 use kvapi::plans::{
-    MIGRATIONS_PATH, Migrations, ORDER_PATH, PlanAction, PlanActionRequest, PlanAnswer, PlanPhase,
-    PlanRecord,
+    Done, MIGRATIONS_PATH, Migrations, MoveRecord, ORDER_PATH, PlanAction, PlanActionRequest,
+    PlanAnswer, PlanPhase, PlanRecord, ROLLBACK_CHECK_PATH,
 };
-use kvapi::{Client, Health};
+use kvapi::{Client, Health, NodeStatus, ProblemCode};
+use placement::Ring;
 
 use super::{find, purpose};
 use crate::exit::{Exit, Failure};
@@ -53,13 +56,24 @@ pub async fn run(globals: &Globals, order: PlanAction, args: &Args) -> Result<()
 /// A warning if a rollback would wait for nodes that are down.
 async fn old_owners_down(client: &Client, id: Option<u64>) -> Result<Option<String>, Failure> {
     let plan = subject(client, id).await?;
-    if plan.phase != PlanPhase::Published || plan.can_roll_back {
+    if plan.phase != PlanPhase::Published {
         return Ok(None);
     }
-    let gave_up = |name: &str| plan.moves.iter().any(|it| it.lose.as_deref() == Some(name));
     let nodes = client.status().await?.nodes;
-    let down = nodes.iter().filter(|node| node.health == Health::Down).map(|it| it.name.as_str());
-    let names = down.filter(|name| gave_up(name)).collect::<Vec<_>>().join(", ");
+    let mut down: Vec<_> = nodes.iter().filter(|node| node.health == Health::Down).collect();
+    if down.is_empty() {
+        return Ok(None);
+    }
+    // The old owners of each moved partition must be up: those that have stayed, and those that come back.
+    let ring = client.ring().await.ok().map(|it| Ring::new(Arc::new(it.snapshot)));
+    let is_needed = |node: &NodeStatus, moved: &MoveRecord| {
+        let name = Some(node.name.as_str());
+        let mut owners = ring.iter().flat_map(|ring| ring.owner_ids(moved.partition));
+        let has_stayed = owners.any(|id| id == node.id) && moved.gain.as_deref() != name;
+        has_stayed || moved.lose.as_deref() == name
+    };
+    down.retain(|node| plan.moves.iter().any(|moved| is_needed(node, moved)));
+    let names = down.iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
     Ok((!names.is_empty()).then(|| {
         format!("warning: the rollback will be blocked until these nodes are up again: {names}")
     }))
@@ -73,9 +87,15 @@ async fn confirmed(
 ) -> Result<Option<u64>, Failure> {
     let name = id.map_or("the last plan".to_owned(), |id| format!("plan {id}"));
     let Some(in_general) = consequence(order, &name) else { return Ok(id) };
-    require_confirmable(&in_general, false)?;
+    // A rollback is urgent, so its user should not be sent for `--yes` only to hear that it is impossible.
+    if order != PlanAction::Rollback {
+        require_confirmable(&in_general, false)?;
+    }
     let plan = subject(&globals.client(), id).await?;
     check_phase(order, &plan)?;
+    if order == PlanAction::Rollback && !plan.can_roll_back {
+        check_rollback(&globals.client(), plan.id).await?;
+    }
     let name = format!("plan {} ({})", plan.id, purpose(&plan));
     confirm(&consequence(order, &name).unwrap_or(in_general), false)?;
     Ok(Some(plan.id))
@@ -113,6 +133,16 @@ fn check_phase(order: PlanAction, plan: &PlanRecord) -> Result<(), Failure> {
     };
     let message = format!("plan {} {state}, so nothing was changed", plan.id);
     Err(Failure::new(Exit::Conflict, message).with_hint(hint))
+}
+
+/// Fails with the error that a rollback would return. Nodes of 0.2.0 cannot check that.
+async fn check_rollback(client: &Client, id: u64) -> Result<(), Failure> {
+    match client.ask::<Done>(&format!("{ROLLBACK_CHECK_PATH}?plan={id}")).await {
+        Err(error) if error.problem().is_none_or(|it| it.code != ProblemCode::NoSuchRoute) => {
+            Err(error.into())
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 /// What an order destroys or moves, if it does.

@@ -3,6 +3,7 @@
 use comfy_table::Cell;
 use kvapi::plans::{GateRecord, MoveRecord, MoveStage, PlanPhase, PlanRecord, SignalsRecord};
 
+use super::watch::verification;
 use super::{find, purpose};
 use crate::exit::Failure;
 use crate::globals::Globals;
@@ -124,8 +125,11 @@ fn summary(plan: &PlanRecord) -> String {
         None => format!("{}, the new ring is not published", plan.base_epoch),
     };
     let mut copied = format!("{} of {}", bytes(plan.bytes_done), bytes(plan.bytes_total));
-    if let Some(left) = plan.eta_ms {
-        copied.push_str(&format!(", {}/s, {} left", bytes(plan.bytes_per_second), span(left)));
+    if plan.bytes_per_second > 0 {
+        copied.push_str(&format!(", {}/s", bytes(plan.bytes_per_second)));
+    }
+    if let Some(left) = plan.eta_ms.filter(|_| plan.phase == PlanPhase::Moving) {
+        copied.push_str(&format!(", {} left", span(left)));
     }
     // A rollback moves replicas without transferring them.
     let fewest = match plan.copies_min {
@@ -142,6 +146,9 @@ fn summary(plan: &PlanRecord) -> String {
         entry("applied", &utc(plan.applied_at)),
     ]
     .concat();
+    if let Some(verified) = verification(plan) {
+        text.push_str(&entry("verified", &format!("{verified}, after the cut-over")));
+    }
     let moments = [
         ("published", plan.published_at),
         ("ended", plan.ended_at),

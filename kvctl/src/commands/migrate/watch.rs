@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use kvapi::Client;
 use kvapi::moment::now_ms;
-use kvapi::plans::{MoveStage, PlanPhase, PlanRecord};
+use kvapi::plans::{MoveStage, PlanPhase, PlanRecord, WHY_PATH, WhyAnswer};
 
 use super::find;
 use crate::exit::{Exit, Failure};
@@ -18,6 +18,8 @@ use crate::terminal;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Without a terminal, a line is printed this often at the most while the phase stays.
 const TELL_EVERY: Duration = Duration::from_secs(2);
+/// After this long without progress, the cluster is queried for the cause.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
 /// Looks in a row that may fail while a plan is followed: a minute.
 const BLIND_LOOKS_MAX: u32 = 240;
 
@@ -58,6 +60,7 @@ async fn watch(
     let mut last_line = String::new();
     let mut told = Instant::now();
     let mut blind = 0;
+    let mut stall = Stall { state: String::new(), since: Instant::now(), reported: None };
     loop {
         let plan = match find(&client, Some(id)).await {
             Ok(plan) => plan,
@@ -88,9 +91,57 @@ async fn watch(
         if let Some(end) = end_of(&plan, to_the_end) {
             return Ok((plan, end));
         }
+        stall.check(&client, &plan).await;
         *last = Some(plan);
         tokio::time::sleep(LOOK_EVERY).await;
     }
+}
+
+/// Notices that a plan makes no progress, and reports what an operator can do about it.
+struct Stall {
+    state: String,
+    since: Instant,
+    reported: Option<String>,
+}
+
+impl Stall {
+    async fn check(&mut self, client: &Client, plan: &PlanRecord) {
+        let state = format!("{} {} {}", plan.bytes_done, plan.stages(), unverified(plan));
+        if state != self.state {
+            (self.state, self.since) = (state, Instant::now());
+        }
+        let is_in_grace =
+            plan.is_serving() && plan.grace_ends_at.is_some() && unverified(plan) == 0;
+        if self.since.elapsed() < STALLED_AFTER || is_in_grace {
+            return;
+        }
+        self.since = Instant::now();
+        let Ok(why) = client.ask::<WhyAnswer>(&format!("{WHY_PATH}?plan={}", plan.id)).await else {
+            return;
+        };
+        let cause = why.causes.into_iter().find_map(|cause| {
+            // The grace period is no obstacle.
+            let command = cause.command.filter(|it| !it.contains("end-grace"))?;
+            Some(format!("plan {} is waiting: {} ({command})", plan.id, cause.reason))
+        });
+        if let Some(cause) = cause.filter(|it| self.reported.as_ref() != Some(it)) {
+            note(&cause);
+            self.reported = Some(cause);
+        }
+    }
+}
+
+/// The moves of a published plan whose new owners are not verified yet.
+fn unverified(plan: &PlanRecord) -> usize {
+    plan.moves.iter().filter(|moved| moved.step.is_some() && moved.after_swap.is_none()).count()
+}
+
+/// How far the verification after the cut-over is; none if it is complete or has not begun.
+pub fn verification(plan: &PlanRecord) -> Option<String> {
+    let (left, all) = (unverified(plan), plan.moves.len());
+    let time = plan.eta_ms.map(|left| format!(", {} left", span(left))).unwrap_or_default();
+    (plan.phase == PlanPhase::Published && left > 0)
+        .then(|| format!("{} of {all} moves{time}", all - left))
 }
 
 /// What somebody is told who stops following a plan.
@@ -144,12 +195,14 @@ fn progress(plan: &PlanRecord) -> String {
     if plan.phase == PlanPhase::Moving && plan.bytes_total > 0 {
         let copied = amount(plan.bytes_done, plan.bytes_total);
         parts.push(match plan.eta_ms {
+            Some(left) if plan.bytes_per_second == 0 => format!("{copied}, {} left", span(left)),
             Some(left) => {
                 format!("{copied}, {}/s, {} left", bytes(plan.bytes_per_second), span(left))
             }
             None => copied,
         });
     }
+    parts.extend(verification(plan).map(|it| format!("verified again: {it}")));
     parts.push(match plan.moves.is_empty() {
         true => "no replica moves".to_owned(),
         false => format!("replicas: {}", plan.stages()),
@@ -208,6 +261,9 @@ fn tell(format: Format, plan: &PlanRecord, end: End) -> Result<(), Failure> {
             "Moves waiting because their partition has lost its majority: {stuck}. Run `kvctl \
              status` to see which nodes are down."
         ));
+    }
+    if let Some(verified) = verification(plan) {
+        note(&format!("The new owners are being verified in the background: {verified}."));
     }
     if let (End::Serves, Some(at)) = (end, plan.grace_ends_at) {
         let at = output::utc(at);

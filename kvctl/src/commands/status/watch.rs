@@ -5,10 +5,10 @@
 
 use std::time::{Duration, Instant};
 
-use kvapi::{Client, ClientError, ClusterStatus};
+use kvapi::{Client, ClientError};
 use tokio::sync::watch;
 
-use super::{print, screen};
+use super::{Report, print, screen};
 use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::interrupts::Interrupts;
@@ -23,14 +23,14 @@ const AGE_MAX: Duration = Duration::from_secs(3);
 /// What is known.
 #[derive(Clone, Debug)]
 struct Seen {
-    status: ClusterStatus,
+    status: Report,
     at: Instant,
     /// Why the last look has found nothing.
     failure: Option<String>,
 }
 
 impl Seen {
-    fn new(status: ClusterStatus) -> Self {
+    fn new(status: Report) -> Self {
         Self { status, at: Instant::now(), failure: None }
     }
 
@@ -49,7 +49,7 @@ impl Seen {
 }
 
 /// Watches a cluster that has just had this status, until somebody ends it.
-pub async fn run(globals: &Globals, client: Client, first: ClusterStatus) -> Result<(), Failure> {
+pub async fn run(globals: &Globals, client: Client, first: Report) -> Result<(), Failure> {
     // With the ring it knows whom to ask when the endpoints are gone. Without it they are all there is.
     let _ = client.refresh().await;
     match globals.output == Format::Table && Screen::is_there() {
@@ -58,7 +58,7 @@ pub async fn run(globals: &Globals, client: Client, first: ClusterStatus) -> Res
     }
 }
 
-async fn in_place(globals: &Globals, client: Client, first: ClusterStatus) -> Result<(), Failure> {
+async fn in_place(globals: &Globals, client: Client, first: Report) -> Result<(), Failure> {
     let mut interrupts = Interrupts::listen()?;
     let (tell, mut seen) = watch::channel(Seen::new(first));
     let looking = tokio::spawn(look(client, tell));
@@ -89,7 +89,7 @@ async fn in_place(globals: &Globals, client: Client, first: ClusterStatus) -> Re
 async fn look(client: Client, tell: watch::Sender<Seen>) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
-        match client.status().await {
+        match Report::fetch(&client).await {
             Ok(status) => drop(tell.send_replace(Seen::new(status))),
             Err(error) => tell.send_modify(|seen| seen.failure = Some(error.to_string())),
         }
@@ -103,13 +103,13 @@ fn millis(age: Duration) -> u64 {
 async fn one_after_another(
     globals: &Globals,
     client: &Client,
-    first: ClusterStatus,
+    first: Report,
 ) -> Result<(), Failure> {
     let mut last = String::new();
-    let mut found: Result<ClusterStatus, ClientError> = Ok(first);
+    let mut found: Result<Report, ClientError> = Ok(first);
     loop {
         let text = match &found {
-            Ok(status) => screen(globals, status),
+            Ok(status) => screen(globals, &status.without_sizes()),
             Err(_) => String::new(),
         };
         if text != last {
@@ -120,6 +120,6 @@ async fn one_after_another(
             last = text;
         }
         tokio::time::sleep(LOOK_EVERY).await;
-        found = client.status().await;
+        found = Report::fetch(client).await;
     }
 }

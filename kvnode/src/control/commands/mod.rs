@@ -19,7 +19,7 @@ use kvcore::cluster::{
 use kvcore::decisions::maintenance;
 use kvcore::report::{Part, Reports};
 use migration::{Phase, PlanId};
-use placement::{Change, Epoch, NodeId, NodeName, NodeSpec, RingPlan, Weight};
+use placement::{Change, Epoch, NodeId, NodeName, NodeSpec, Weight};
 use tokio::time::{sleep, timeout_at};
 
 use crate::rpc::error::RequestError;
@@ -171,9 +171,9 @@ pub async fn apply(
     rule: DiskRule,
     deadline: Instant,
 ) -> Result<PlanId, CommandError> {
-    current_view(service).await?;
-    let plan = reviewed(service, base_epoch, digest, rule).await?;
-    propose(service, PlanProposal::of(&plan, clock::wall_ms()), deadline).await
+    let level = current_view(service).await?.state.level;
+    let prepared = reviewed(service, base_epoch, digest, rule).await?;
+    propose(service, prepared.proposal(level, clock::wall_ms()), deadline).await
 }
 
 /// The staged plan of this name. It may have been looked at on a node whose view was newer than this one's,
@@ -183,7 +183,7 @@ async fn reviewed(
     base_epoch: Epoch,
     digest: &str,
     rule: DiskRule,
-) -> Result<RingPlan, CommandError> {
+) -> Result<Prepared, CommandError> {
     let give_up = Instant::now() + VISIBLE_TIMEOUT;
     loop {
         let view = service.view().ok_or(RequestError::NotInitialised)?;
@@ -195,7 +195,7 @@ async fn reviewed(
         let error = match view.state.draft.is_empty() {
             true => CommandError::Stale("no changes are staged".to_owned()),
             false => match prepared(service, &view, view.state.draft.clone(), rule).await? {
-                Ok(made) if made.plan.digest.to_string() == digest => return Ok(made.plan),
+                Ok(made) if made.plan.digest.to_string() == digest => return Ok(made),
                 Ok(_) => {
                     let reason = "the staged changes were modified after the review";
                     CommandError::Stale(reason.to_owned())
@@ -278,6 +278,23 @@ pub async fn act(
             Ok(plan)
         }
         outcome => outcome.map(|_| plan),
+    }
+}
+
+/// Checks that the cluster would accept a rollback now. Changes nothing.
+///
+/// # Errors
+/// The [`CommandError`] that the rollback would return.
+pub async fn check_rollback(service: &dyn AdminService, plan: PlanId) -> Result<(), CommandError> {
+    let mut state = ClusterState::clone(&current_view(service).await?.state);
+    let command = ClusterCommand::Apply(Box::new(rollback_order(&state, plan, clock::wall_ms())?));
+    let revision = state.revision;
+    match kvcore::cluster::apply(&mut state, revision, command) {
+        ClusterOutcome::Refused(refusal) => Err(refusal.into()),
+        ClusterOutcome::Planned(_)
+        | ClusterOutcome::Done
+        | ClusterOutcome::Truncate(_)
+        | ClusterOutcome::Unknown => Ok(()),
     }
 }
 

@@ -7,12 +7,13 @@ use axum::extract::State;
 use kvapi::admin::{
     ClusterStatus, INIT_PATH, InitAnswer, InitRequest, NODE_PATH, NodeInfo, PARTITIONS_PATH,
     PartitionReport, RING_HISTORY_PATH, RingHistory, STATUS_PATH, TRANSFER_PATH, TransferAnswer,
-    TransferRequest,
+    TransferRequest, USAGE_PATH, Usage,
 };
 use kvapi::{Problem, ProblemCode};
 use kvcore::Level;
 use kvcore::decisions::bootstrap::FoundingOptions;
 use kvcore::decisions::bootstrap::FoundingStart;
+use kvcore::decisions::survey::{Survey, add_later_leaders};
 use kvcore::report::Reports;
 use placement::{PartitionBits, ReplicationFactor};
 use serde::Deserialize;
@@ -30,6 +31,9 @@ use crate::view::View;
 
 /// Time for other nodes to say how they are: all a node costs that hangs. One that is gone costs nothing.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pauses before partitions without a leader are checked again. A leadership transfer takes a sync and a round trip.
+const RECHECKS: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(200)];
+const RECHECK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Most nodes that found a cluster together; more join afterwards.
 const FOUNDERS_MAX: usize = 1024;
 
@@ -81,8 +85,37 @@ pub async fn view_and_reports(service: &dyn AdminService) -> Result<(Arc<View>, 
     let (view, reports) = tokio::join!(service.newest_view(), collect());
     let view = view.ok_or_else(not_initialised)?;
     let was_asked = |node: &_| known.as_ref().is_some_and(|it| it.state.nodes.contains_key(node));
-    let reports = if view.state.nodes.keys().all(was_asked) { reports } else { collect().await };
+    let mut reports =
+        if view.state.nodes.keys().all(was_asked) { reports } else { collect().await };
+    for pause in RECHECKS {
+        let survey = Survey {
+            state: &view.state,
+            reports: &reports,
+            is_live: |it| reports.contains_key(&it),
+        };
+        if survey.partitions().electing == 0 {
+            break;
+        }
+        tokio::time::sleep(pause).await;
+        let later = service.reports(true, Instant::now() + RECHECK_TIMEOUT).await;
+        add_later_leaders(&mut reports, &later);
+    }
     Ok((view, reports))
+}
+
+/// Get the number of keys and the size of the data in the whole cluster.
+#[utoipa::path(
+    get,
+    path = USAGE_PATH,
+    responses((status = 200, description = "The totals", body = Usage))
+)]
+pub async fn usage(
+    State(app): State<Arc<App>>,
+    _: Params<NoParams>,
+) -> Result<Json<Usage>, Refusal> {
+    let view = app.admin().view().ok_or_else(not_initialised)?;
+    let reports = app.admin().reports(true, Instant::now() + REPORT_TIMEOUT).await;
+    Ok(Json(status::usage(&view, &reports)))
 }
 
 /// The cluster's status by what nodes report. If it is not upgraded, they are asked what they support.

@@ -9,6 +9,7 @@ use kvapi::hot_keys::{HOT_KEYS_PATH, HotKey, HotKeys};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
+use crate::frontend::auth::{Caller, Need};
 use crate::frontend::rejection::{Refusal, not_initialised};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Json, Params};
@@ -35,7 +36,7 @@ fn ten() -> usize {
     10
 }
 
-/// Get the most frequently read and written keys.
+/// Get the most frequently read and written keys. A key is named only if the token may read it.
 #[utoipa::path(
     get,
     path = HOT_KEYS_PATH,
@@ -44,6 +45,7 @@ fn ten() -> usize {
 )]
 pub async fn hot_keys(
     State(app): State<Arc<App>>,
+    caller: Caller,
     Params(HotKeysParams { limit }): Params<HotKeysParams>,
 ) -> Result<Json<HotKeys>, Refusal> {
     let service = app.admin();
@@ -53,7 +55,10 @@ pub async fn hot_keys(
         let keys = add_up(nodes.values(), ranking, limit.min(LIMIT_MAX));
         let describe = |(key, rate): (Bytes, Rate)| {
             let partition = view.ring.partition_of(&key);
-            let (key, key_b64) = text_or_base64(&key);
+            let (key, key_b64) = match caller.require(Need::Read(&key)) {
+                Ok(()) => text_or_base64(&key),
+                Err(_forbidden) => (None, None),
+            };
             HotKey { key, key_b64, partition, per_second: rate.least, at_most: rate.most }
         };
         keys.into_iter().map(describe).collect()

@@ -8,8 +8,8 @@ use kvapi::ProblemCode;
 use kvapi::plans::{
     ApplyRequest, ClearRequest, ClusterSettings, Done, DraftAnswer, MIGRATIONS_PATH, Migrations,
     ORDER_PATH, PLAN_APPLY_PATH, PLAN_CLEAR_PATH, PLAN_PATH, PLAN_STAGE_PATH, PlanActionRequest,
-    PlanAnswer, REMOVE_NODE_PATH, RemoveNodeRequest, SETTINGS_PATH, SettingsRequest, StageRequest,
-    WHY_PATH, WhyAnswer,
+    PlanAnswer, REMOVE_NODE_PATH, ROLLBACK_CHECK_PATH, RemoveNodeRequest, SETTINGS_PATH,
+    SettingsRequest, StageRequest, WHY_PATH, WhyAnswer,
 };
 use kvcore::cluster::{ClusterRefusal, SettingsChange};
 use kvcore::settings::{ELECTION_TIMEOUT, ELECTION_TIMEOUT_MAX};
@@ -218,6 +218,32 @@ pub async fn act(
 ) -> Reply<PlanAnswer> {
     let plan = commands::act(app.admin(), order, plan.map(PlanId), deadline).await;
     Ok(Json(PlanAnswer { plan: plan.map_err(|error| app.refused(error))?.get() }))
+}
+
+/// Parameters of `GET /v1/admin/migrations/rollback-check`.
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct RollbackParams {
+    /// Plan ID.
+    plan: u64,
+}
+
+/// Check whether a rollback of a plan would be accepted. If not, the response is the rollback's error.
+#[utoipa::path(
+    get,
+    path = ROLLBACK_CHECK_PATH,
+    params(RollbackParams),
+    responses((status = 200, description = "A rollback would be accepted", body = Done))
+)]
+pub async fn check_rollback(
+    State(app): State<Arc<App>>,
+    Params(RollbackParams { plan }): Params<RollbackParams>,
+) -> Reply<Done> {
+    commands::check_rollback(app.admin(), PlanId(plan))
+        .await
+        .map_err(|error| app.refused(error))?;
+    Ok(Json(Done {}))
 }
 
 /// Get the cluster settings.

@@ -8,12 +8,13 @@ use kvapi::rate_limits::{RATE_LIMITS_PATH, RateLimit, RateLimits};
 use kvcore::cluster::{self, ClusterCommand, ClusterState};
 
 use crate::control::commands;
+use crate::frontend::auth::{Caller, Need};
 use crate::frontend::rejection::{Refusal, refuse};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 use crate::http::server::values::{bytes_of, text_or_base64};
 
-/// Get the rate limits.
+/// Get the rate limits. A prefix is named only if the token may read its keys.
 #[utoipa::path(
     get,
     path = RATE_LIMITS_PATH,
@@ -21,10 +22,11 @@ use crate::http::server::values::{bytes_of, text_or_base64};
 )]
 pub async fn rate_limits(
     State(app): State<Arc<App>>,
+    caller: Caller,
     _: Params<NoParams>,
 ) -> Result<Json<RateLimits>, Refusal> {
     let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
-    Ok(Json(described(&view.state)))
+    Ok(Json(described(&view.state, &caller)))
 }
 
 /// Set a cluster-wide rate limit for a key prefix. Omit both rates to remove the limit.
@@ -36,6 +38,7 @@ pub async fn rate_limits(
 )]
 pub async fn set_rate_limit(
     State(app): State<Arc<App>>,
+    caller: Caller,
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
     Json(request): Json<RateLimit>,
@@ -55,12 +58,14 @@ pub async fn set_rate_limit(
         |state: &ClusterState| state.rate_limits.get(&prefix).copied().unwrap_or_default() == limit;
     commands::shown(app.admin(), is_shown).await;
     let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
-    Ok(Json(described(&view.state)))
+    Ok(Json(described(&view.state, &caller)))
 }
 
-fn described(state: &ClusterState) -> RateLimits {
+fn described(state: &ClusterState, caller: &Caller) -> RateLimits {
     let limits = state.rate_limits.iter().map(|(prefix, limit)| {
-        let (prefix, prefix_b64) = text_or_base64(prefix);
+        // A prefix may be a whole key. The empty one reveals nothing.
+        let is_shown = prefix.is_empty() || caller.require(Need::Read(prefix)).is_ok();
+        let (prefix, prefix_b64) = if is_shown { text_or_base64(prefix) } else { (None, None) };
         RateLimit { prefix, prefix_b64, reads: limit.reads, writes: limit.writes }
     });
     RateLimits { limits: limits.collect() }

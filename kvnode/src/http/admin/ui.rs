@@ -21,7 +21,7 @@ use webui::{Asset, Cluster, Located, Page, Question, SCRIPT, STYLE};
 
 use super::cluster::{status_of, view_and_reports};
 use crate::control::commands;
-use crate::frontend::auth::Need;
+use crate::frontend::auth::{Caller, Need};
 use crate::frontend::rejection::{Refusal, not_initialised, refuse};
 use crate::http::server::app::App;
 use crate::http::server::extract::Params;
@@ -100,17 +100,19 @@ pub async fn redirect() -> Redirect {
 /// The page.
 pub async fn page(
     State(app): State<Arc<App>>,
+    caller: Caller,
     Params(asked): Params<Asked>,
 ) -> Result<Response, Refusal> {
-    Ok(answer(seen(&app, asked).await?.document()))
+    Ok(answer(seen(&app, &caller, asked).await?.document()))
 }
 
 /// The page as its script wants it.
 pub async fn live(
     State(app): State<Arc<App>>,
+    caller: Caller,
     Params(asked): Params<Asked>,
 ) -> Result<Response, Refusal> {
-    Ok(answer(seen(&app, asked).await?.content()))
+    Ok(answer(seen(&app, &caller, asked).await?.content()))
 }
 
 /// How it looks.
@@ -133,8 +135,15 @@ fn file(asset: &Asset, content_type: &'static str, version: Option<String>) -> R
     (headers, [(X_CONTENT_TYPE_OPTIONS, "nosniff")], asset.text).into_response()
 }
 
-async fn seen(app: &App, Asked { node, key }: Asked) -> Result<Page, Refusal> {
-    let cluster = look(app).await?;
+async fn seen(app: &App, caller: &Caller, Asked { node, key }: Asked) -> Result<Page, Refusal> {
+    let mut cluster = look(app).await?;
+    // All visitors share the description, so names are hidden in a copy.
+    if caller.require(Need::Read(b"")).is_err() {
+        let keys = &mut Arc::make_mut(&mut cluster).hot_keys;
+        for hot in keys.reads.iter_mut().chain(&mut keys.writes) {
+            hot.key.take_if(|key| caller.require(Need::Read(key)).is_err());
+        }
+    }
     let view = app.admin().view().ok_or_else(not_initialised)?;
     let located = match key.filter(|key| !key.is_empty()) {
         Some(key) if key.len() > KEY_BYTES_MAX => {

@@ -15,12 +15,12 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue};
 use http::request::Parts;
 use kvapi::schemas::Base64;
 use kvapi::watch::{
-    CONTENT_TYPE_EVENTS, EventKind, KV_PARTIAL_RESUME, KV_TOKEN_UNCHECKED, KeyChange, Progress,
-    WATCH_PATH,
+    CONTENT_TYPE_EVENTS, EventKind, Freshness, KV_PARTIAL_RESUME, KV_PROGRESS_INTERVAL_MS,
+    KV_TOKEN_UNCHECKED, KeyChange, WATCH_PATH,
 };
 use kvapi::{Problem, ProblemCode};
-use kvcore::Level;
 use kvcore::partition::Change;
+use kvcore::{Level, Time};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch::Receiver;
 use tokio::time::{Sleep, sleep};
@@ -35,9 +35,10 @@ use crate::http::server::body::read;
 use crate::http::server::extract::{Deadline, Params};
 use crate::http::server::values::text_or_base64;
 use crate::http::server::watchdog::OpenRequest;
+use crate::runtime::clock;
 use crate::watch::{
-    Interest, Item, Notice, Position, Unavailable, ValueField, WatchError, Watching, Window,
-    encode_anchor,
+    Interest, Item, Notice, PROGRESS_INTERVALS, Position, Progress, Unavailable, ValueField,
+    WatchError, Watching, Window, encode_anchor,
 };
 
 /// Longest token in a body: one of 4096 partitions has some 50 KiB at the most.
@@ -78,6 +79,9 @@ struct WatchHeaders {
     /// were lost. Some requests resume beside an unavailable partition only with this header.
     #[param(rename = "KV-Partial-Resume")]
     partial_resume: Option<bool>,
+    /// The longest time between two `progress` events, in milliseconds. The additional events have no token.
+    #[param(rename = "KV-Progress-Interval-Ms", minimum = 250, maximum = 10000, default = 10000)]
+    progress_interval_ms: Option<u32>,
 }
 
 /// One server-sent event.
@@ -87,7 +91,7 @@ struct WatchEvent {
     event: EventKind,
     /// For `progress`: the resume token.
     id: Option<String>,
-    /// A `Progress` for `progress` events, otherwise a `KeyChange`.
+    /// The fields of `Progress` and `Freshness` for `progress` events, otherwise a `KeyChange`.
     #[schema(content_media_type = "application/json")]
     data: String,
 }
@@ -97,7 +101,8 @@ struct WatchEvent {
 /// The response is a stream of server-sent events. `put`, `delete` and `expire` events are ordered per key. `progress`
 /// events carry a resume token, and the first event is always `progress`. Pass a resume token to any node to continue
 /// after the events that preceded it. If the token has expired, the response is 410 with a new resume token in `token`:
-/// list the keys, then watch from the new token.
+/// list the keys, then watch from the new token. `progress` events also say how fresh the stream is. A node that is cut
+/// off from the leaders ends its streams and responds with 503.
 #[utoipa::path(
     get,
     path = WATCH_PATH,
@@ -115,7 +120,7 @@ pub async fn watch(
     // Browsers that connect again repeat the path that they were given first.
     let in_header = headers.get(LAST_EVENT_ID).and_then(|token| token.to_str().ok());
     let token = in_header.map(str::to_owned).or_else(|| params.from.clone());
-    let mut interest = interest_of(&params, &caller)?;
+    let mut interest = interest_of(&params, &headers, &caller)?;
     interest.needs_full_resume = !accepts_partial_resume(&headers)? && has_anchor(token.as_deref());
     let wanted = Wanted { interest, token, values: params.values };
     begin(app, deadline, caller, wanted, &extensions).await
@@ -141,7 +146,7 @@ pub async fn watch_from(
         let detail = "`POST` takes the resume token in the body: omit `from`, or use `GET`";
         return Err(refuse(ProblemCode::MalformedRequest, detail));
     }
-    let mut interest = interest_of(&params, &caller)?;
+    let mut interest = interest_of(&params, &headers, &caller)?;
     let quota = &app.quotas_of(&extensions).bodies;
     let whole =
         read(&mut body, version, TOKEN_BYTES_MAX, quota, app.limits()).await.map_err(of_body)?;
@@ -156,11 +161,28 @@ pub async fn watch_from(
 }
 
 /// What is to be watched, by somebody who may read it.
-fn interest_of(params: &WatchParams, caller: &Caller) -> Result<Interest, Refusal> {
+fn interest_of(
+    params: &WatchParams,
+    headers: &HeaderMap,
+    caller: &Caller,
+) -> Result<Interest, Refusal> {
     let prefix = key_of(params.prefix.clone(), params.prefix_b64.clone(), "prefix")?;
     let prefix = prefix.unwrap_or_default();
     caller.require(Need::Read(&prefix))?;
-    Ok(Interest { prefix, all: params.all, needs_full_resume: false })
+    let progress_interval =
+        headers.get(KV_PROGRESS_INTERVAL_MS).map(progress_interval).transpose()?;
+    Ok(Interest { prefix, all: params.all, needs_full_resume: false, progress_interval })
+}
+
+fn progress_interval(value: &HeaderValue) -> Result<Duration, Refusal> {
+    let interval =
+        value.to_str().ok().and_then(|text| text.parse().ok()).map(Duration::from_millis);
+    interval.filter(|interval| PROGRESS_INTERVALS.contains(interval)).ok_or_else(|| {
+        let (min, max) =
+            (PROGRESS_INTERVALS.start().as_millis(), PROGRESS_INTERVALS.end().as_millis());
+        let detail = format!("`KV-Progress-Interval-Ms` must be a number from {min} to {max}");
+        refuse(ProblemCode::MalformedRequest, detail)
+    })
 }
 
 fn accepts_partial_resume(headers: &HeaderMap) -> Result<bool, Refusal> {
@@ -199,11 +221,13 @@ async fn begin(
             "too many watches are open on this node (watchers_max)",
         ));
     };
-    let prefix = interest.prefix.clone();
+    let (prefix, interval) = (interest.prefix.clone(), interest.progress_interval);
+    let started_at = clock::now();
     let watching = app.service().watch(interest, from, deadline).await;
     let watching = watching.map_err(|error| refusal(&app, error))?;
     let stopping = app.stopping();
-    let beat = Beat::new();
+    let beat = Beat::new(interval);
+    let interval = interval.map(|it| [(KV_PROGRESS_INTERVAL_MS, it.as_millis().to_string())]);
     let open = extensions.get::<Arc<OpenRequest>>().cloned();
     let window = watching.window();
     let unchecked = watching.has_unchecked_token().then_some([(KV_TOKEN_UNCHECKED, "true")]);
@@ -216,6 +240,7 @@ async fn begin(
         stopping,
         values,
         beat,
+        started_at,
         caller,
         prefix,
         _place: place,
@@ -232,7 +257,7 @@ async fn begin(
         // Without this, nginx holds events back until its buffer is full.
         (http::HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no")),
     ];
-    Ok((headers, unchecked, Body::from_stream(events)).into_response())
+    Ok((headers, unchecked, interval, Body::from_stream(events)).into_response())
 }
 
 fn no_token() -> Refusal {
@@ -245,6 +270,10 @@ fn no_token() -> Refusal {
 fn refusal(app: &App, error: WatchError) -> Refusal {
     match error {
         WatchError::Request(error) => of_request(error, app.service().view().as_deref()),
+        WatchError::CutOff { partition } => {
+            let problem = Problem::new(ProblemCode::NoLeader, error.to_string());
+            problem.with_partition(partition).with_hint("kvctl status").into()
+        }
         WatchError::OtherKeys => refuse(ProblemCode::MalformedRequest, error.to_string()),
         WatchError::TooOld { now, is_rolled_back: rolled_back } => {
             let cause = match rolled_back {
@@ -264,6 +293,8 @@ fn refusal(app: &App, error: WatchError) -> Refusal {
 /// one that comes and goes holds its connection no longer than it used it.
 struct Beat {
     pause: Duration,
+    /// The longest silence that the client was promised. A resumed watch sends no token until it has caught up.
+    interval: Option<Duration>,
     sleep: Pin<Box<Sleep>>,
 }
 
@@ -272,16 +303,16 @@ impl Beat {
     /// From then on there are tokens often enough.
     const LAST: Duration = Duration::from_secs(5);
 
-    fn new() -> Self {
-        Self { pause: Self::FIRST, sleep: Box::pin(sleep(Self::FIRST)) }
+    fn new(interval: Option<Duration>) -> Self {
+        Self { pause: Self::FIRST, interval, sleep: Box::pin(sleep(Self::FIRST)) }
     }
 
     async fn next(&mut self) {
-        if self.pause > Self::LAST {
+        if self.pause > Self::LAST && self.interval.is_none() {
             return std::future::pending().await;
         }
         self.sleep.as_mut().await;
-        self.pause *= 2;
+        self.pause = (self.pause * 2).min(self.interval.unwrap_or(Duration::MAX));
         self.sleep.as_mut().reset((Instant::now() + self.pause).into());
     }
 }
@@ -296,6 +327,7 @@ struct EventStream {
     stopping: Receiver<bool>,
     values: bool,
     beat: Beat,
+    started_at: Time,
     caller: Caller,
     prefix: Bytes,
     _place: Share,
@@ -325,11 +357,13 @@ impl EventStream {
                 () = self.beat.next() => return Some(Bytes::from_static(COMMENT)),
             };
             match notice {
-                Notice::Progress(token) => {
-                    let data = json(&Progress { token: (*token).to_owned() });
-                    let kind = EventKind::Progress.as_str();
-                    let parts = ["id: ", &*token, "\nevent: ", kind, "\ndata: ", &*data, "\n\n"];
-                    return Some(self.window.send(parts.concat().into_bytes()));
+                Notice::Progress(progress) => {
+                    let event = progress_event(&progress, true, self.started_at);
+                    return Some(self.window.send(event));
+                }
+                Notice::Freshness(progress) => {
+                    let event = progress_event(&progress, false, self.started_at);
+                    return Some(self.window.send(event));
                 }
                 Notice::Event(item) => match self.begin_event(&item).await {
                     Ok(frame) => return Some(self.window.send(frame)),
@@ -353,6 +387,32 @@ impl EventStream {
         self.unfinished = Some((value, tail));
         Ok([&head[..], &chunk[..]].concat())
     }
+}
+
+/// The text of a `progress` event that is sent now.
+fn progress_event(
+    Progress { token, freshness }: &Progress,
+    has_token: bool,
+    started_at: Time,
+) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct Data<'a> {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        token: Option<&'a str>,
+        #[serde(flatten)]
+        freshness: Freshness,
+    }
+    let now = clock::now();
+    let millis_since = |time| u64::try_from(now.since(time).as_millis()).unwrap_or(u64::MAX);
+    let mut fields = Freshness::default();
+    fields.age_ms = freshness.confirmed_at.map(|time| millis_since(time).saturating_add(1));
+    fields.elapsed_ms = millis_since(started_at);
+    fields.behind = freshness.behind.iter().map(|partition| partition.get()).collect();
+    fields.unavailable = freshness.unavailable.iter().map(|partition| partition.get()).collect();
+    let token = has_token.then_some(token.as_str());
+    let (kind, data) = (EventKind::Progress.as_str(), json(&Data { token, freshness: fields }));
+    let id = token.map(|token| format!("id: {token}\n")).unwrap_or_default();
+    [&id, "event: ", kind, "\ndata: ", &data, "\n\n"].concat().into_bytes()
 }
 
 /// The text of an event before and after the field with its value.

@@ -13,7 +13,7 @@ use kvapi::headers::{
     CONTENT_TYPE_PROBLEM, KV_CONSISTENCY, KV_PARTITION, KV_RING_EPOCH, KV_ROUTE, KV_SERVED_BY,
     KV_STALENESS_MS,
 };
-use kvapi::watch::{KeyChange, Progress};
+use kvapi::watch::{Freshness, KeyChange, Progress};
 use serde_json::{Value, json};
 use utoipa::OpenApi;
 use utoipa::openapi::path::Operation;
@@ -43,7 +43,7 @@ const BASE64_URL: &str =
 #[derive(OpenApi)]
 #[openapi(
     paths(keys::get, keys::put, keys::change, keys::delete, ring::locate),
-    components(schemas(Problem, PartitionHead, KeyChange, Progress))
+    components(schemas(Problem, PartitionHead, KeyChange, Progress, Freshness))
 )]
 struct KeyCalls;
 
@@ -82,6 +82,7 @@ fn calls(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(probes::metrics))
         .routes(routes!(cluster::node))
         .routes(routes!(cluster::status))
+        .routes(routes!(cluster::usage))
         .routes(routes!(cluster::ring_history))
         .routes(routes!(cluster::partitions))
         .routes(routes!(hot_keys::hot_keys))
@@ -95,6 +96,7 @@ fn calls(app: Arc<App>) -> (Router, utoipa::openapi::OpenApi) {
         .routes(routes!(plans::migrations))
         .routes(routes!(plans::why))
         .routes(routes!(plans::act))
+        .routes(routes!(plans::check_rollback))
         .routes(routes!(plans::settings, plans::configure))
         .routes(routes!(rate_limits::rate_limits, rate_limits::set_rate_limit))
         .routes(routes!(tokens::tokens, tokens::create))

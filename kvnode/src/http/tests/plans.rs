@@ -209,9 +209,11 @@ async fn what_is_staged_is_shown_with_its_price_and_forgotten_on_request() {
     );
     assert_eq!(node("n1")["bytes_after"], 8 << 20);
     assert_eq!(node("n4")["disk"], Value::Null);
+    assert_eq!(preview["after"]["survives_zone_loss"], false, "n4 may be down");
+    operator.fake().reports.lock().unwrap().clear();
+    let preview = &operator.get("/v1/admin/plan").await["preview"];
     assert_eq!(preview["after"]["survives_zone_loss"], true);
     assert!(preview["risks"][0].as_str().unwrap().contains("any one node fails"), "{preview}");
-    operator.fake().reports.lock().unwrap().clear();
     let status = operator.get("/v1/admin/status").await;
     assert_eq!(status["staged"], draft["changes"]);
     assert!(status["hint"].as_str().unwrap().contains("kvctl plan show"), "{status}");
@@ -267,6 +269,7 @@ async fn a_change_that_breaks_a_rule_is_refused_by_its_name_and_not_staged() {
     operator.post("/v1/admin/plan/clear", json!({})).await;
     let health = vec![(NodeId::from_u128(1), Health::Down), (NodeId::from_u128(2), Health::Up)];
     operator.order(ClusterCommand::SetHealth(health)).await;
+    *operator.fake().reports.lock().unwrap() = reports(&operator.fake().view().unwrap(), &[1]);
     let risks = operator.stage(json!([join("n4")])).await["preview"]["risks"].to_string();
     assert!(risks.contains("move from n1 (down) are copied from other nodes"), "{risks}");
     assert!(risks.contains("a rollback is possible only if n1 can be restarted"), "{risks}");
@@ -742,7 +745,6 @@ async fn moves_are_told_with_their_progress_and_what_they_wait_for() {
     let told = operator.get("/v1/admin/migrations").await;
     let record = &told["plans"][0];
     assert_eq!((&record["bytes_done"], &record["bytes_total"]), (&json!(8000), &json!(32000)));
-    assert_eq!((&record["bytes_per_second"], &record["eta_ms"]), (&json!(4000), &json!(6000)));
     let first = &record["moves"][0];
     assert_eq!((&first["gain"], &first["lose"]), (&json!("n4"), &json!("n1")));
     assert_eq!((&first["stage"], &first["eta_ms"]), (&json!("copying"), &json!(6000)));

@@ -1,7 +1,7 @@
 //! Nodes come and go under writes.
 
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, PlanProposal, rollback_order};
-use migration::{Phase, Plan, PlanId, PlanKind};
+use migration::{Phase, Plan, PlanId};
 use placement::{Change, NodeSpec, NodeState};
 
 use super::*;
@@ -51,17 +51,7 @@ async fn apply(node: &Node, changes: Vec<Change>) -> PlanId {
     .await;
     let state = node.view().load().unwrap().state.clone();
     let ring = placement::plan(&state.ring, &state.draft, &state.settings.rules()).unwrap();
-    let parts = ring.parts(0);
-    let order_of = PlanProposal {
-        kind: PlanKind::Changes,
-        base_epoch: ring.base_epoch,
-        digest: ring.digest,
-        changes: ring.changes.clone(),
-        topology: parts.topology,
-        tokens: parts.tokens,
-        copies_min: ring.diff.copies_moved_min,
-        at_ms: clock::wall_ms(),
-    };
+    let order_of = PlanProposal::of(&ring, clock::wall_ms());
     match order(node, ClusterCommand::Apply(Box::new(order_of))).await {
         ClusterOutcome::Planned(id) => id,
         other => panic!("{other:?}"),

@@ -40,7 +40,7 @@ async fn told_before(watching: &mut Watching, key: &str) -> Vec<u64> {
         match next(watching).await {
             Notice::Event(item) if item.event.key == key => return versions,
             Notice::Event(item) => versions.push(item.event.version.get()),
-            Notice::Progress(_) => {}
+            Notice::Progress(_) | Notice::Freshness(_) => {}
         }
     }
 }
@@ -54,14 +54,14 @@ async fn a_watcher_that_catches_up_over_several_pages_is_told_each_change_once()
         node.watches().begin(interest, from, within(PATIENCE).deadline).await.unwrap()
     };
     let mut early = watch(None).await;
-    let Notice::Progress(token) = next(&mut early).await else { panic!("a token comes first") };
+    let Notice::Progress(first) = next(&mut early).await else { panic!("a token comes first") };
     for _ in 0..12 {
         put(&node, "{t}k", Lifetime::Unlimited, 100).await;
     }
     write(&node, "{t}before", b"v").await;
     assert_eq!(told_before(&mut early, "{t}before").await.len(), 1200);
 
-    let mut late = watch(Position::decode(&token)).await;
+    let mut late = watch(Position::decode(&first.token)).await;
     // The second page is read after this.
     write(&node, "{t}meanwhile", b"v").await;
     assert_eq!(told_before(&mut late, "{t}meanwhile").await.len(), 1201);

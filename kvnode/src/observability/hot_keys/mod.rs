@@ -193,6 +193,8 @@ pub fn add_up<'a>(
         }
     }
     let mut keys: Vec<_> = keys.into_iter().map(|(key, rate)| (key.clone(), rate)).collect();
+    // A lower rate is shown as 0.0.
+    keys.retain(|(_, rate)| rate.least >= 0.05);
     keys.iter_mut().for_each(|(_, rate)| rate.most += untold);
     keys.sort_by(|one, other| other.1.least.total_cmp(&one.1.least));
     keys.truncate(count);

@@ -230,7 +230,7 @@ fn the_bytes_of_anchors_do_not_change() {
     use kvcore::outline::{AppliedLog, Tenure};
     use kvcore::{LogIndex, LogPosition, Term, Version};
 
-    use crate::rpc::events::{EventsFound, Kept};
+    use crate::rpc::events::{Confirmation, EventsFound, Kept};
     let bytes_of = |answer: PeerAnswer| {
         let mut body = Vec::new();
         append_answer(&mut body, 1, &answer);
@@ -249,6 +249,14 @@ fn the_bytes_of_anchors_do_not_change() {
         "050000000000000002000000000000000700000000000000",
     );
     assert_eq!(bytes_of(EventsFound { anchors, ..EventsFound::default() }.into()), golden);
+    let confirmations = Some(vec![Confirmation { partition: PartitionId::new(9), offset_ms: -2 }]);
+    let golden = concat!(
+        "1a000000",
+        "000000000000000000000000000000000000000000000000", // no news, none gone, none elsewhere
+        "0000000000000000",                                 // no anchors
+        "010000000000000009000000feffffff",
+    );
+    assert_eq!(bytes_of(EventsFound { confirmations, ..EventsFound::default() }.into()), golden);
     let golden = concat!(
         "16000000",
         "01000000000000000400000000000000",   // after, since

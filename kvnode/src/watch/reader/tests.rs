@@ -3,6 +3,7 @@ use placement::NodeId;
 use super::*;
 use crate::http::tests::fake::first_view;
 use crate::runtime::memory::Pool;
+use crate::watch::freshness::Freshness;
 use crate::watch::token::History;
 
 const FIRST: PartitionId = PartitionId::new(0);
@@ -42,19 +43,28 @@ impl Watcher {
     fn events(&self) -> Vec<u64> {
         let next = || match self.reader.queue().pop() {
             Next::Send(Notice::Event(item)) => Some(item.event.version.get()),
-            Next::Send(Notice::Progress(_)) | Next::CatchUp | Next::Wait | Next::End => None,
+            Next::Send(Notice::Progress(_) | Notice::Freshness(_))
+            | Next::CatchUp
+            | Next::Wait
+            | Next::End => None,
         };
         std::iter::from_fn(next).collect()
     }
 
     /// The versions in the token that the watcher gets when the feeds are at these heads.
     fn token(&self, heads: [u64; 2]) -> Vec<u64> {
+        let progress = self.progress(heads, None);
+        Position::decode(&progress.token).unwrap().versions.iter().map(|it| it.get()).collect()
+    }
+
+    fn progress(&self, heads: [u64; 2], confirmed_at: Option<Time>) -> Arc<Progress> {
         let (history, versions) = (History::of(&first_view()), heads.map(Version).to_vec());
         let heads = Position { history, first: FIRST, versions, anchors: Vec::new() };
         let mut queue = self.reader.queue();
-        queue.push_token(&heads, &Token::new(&heads, &self.budget.queues));
-        let Next::Send(Notice::Progress(token)) = queue.pop() else { panic!("no token") };
-        Position::decode(&token).unwrap().versions.iter().map(|it| it.get()).collect()
+        let freshness = Freshness { confirmed_at, ..Freshness::default() };
+        queue.push_token(&heads, &Token::new(&heads, freshness, &self.budget.queues));
+        let Next::Send(Notice::Progress(progress)) = queue.pop() else { panic!("no token") };
+        progress
     }
 }
 
@@ -72,6 +82,17 @@ fn a_dropped_queue_frees_its_memory_and_is_read_again_from_the_first_unsent_even
     assert_eq!(watcher.budget.pool.used(), CURSOR_BYTES);
     assert_eq!(watcher.reader.queue().pop(), Next::CatchUp);
     assert_eq!(watcher.token([100, 0]), [1, 0]);
+}
+
+#[test]
+fn a_watcher_that_has_fallen_behind_is_not_as_fresh_as_its_feeds() {
+    let (earlier, later) = (Some(Time::from_nanos(1)), Some(Time::from_nanos(2)));
+    let watcher = Watcher::new(&[]);
+    assert_eq!(watcher.progress([0, 0], earlier).freshness.confirmed_at, earlier);
+    watcher.live(FIRST, 1..=3);
+    watcher.reader.update(Queue::rewind);
+    let expected = Freshness { confirmed_at: earlier, behind: vec![FIRST], unavailable: vec![] };
+    assert_eq!(watcher.progress([3, 0], later).freshness, expected);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias, TypeVar
 
@@ -35,8 +35,8 @@ class Listen:
     request: Request
     seconds: float
     """For the beginning of the answer."""
-    silence: float
-    """For each further piece."""
+    silence: Callable[[Mapping[str, str]], float]
+    """Seconds for each further piece, given the headers of the response."""
 
 
 @dataclass(frozen=True)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import math
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import TypeGuard, get_args
+from typing import Any, TypeGuard, get_args
 
 from ..batch import Key
 from ..errors import UnavailableError
@@ -15,9 +17,26 @@ from .effects import Listen, Receive, Sleep, Steps, Stream
 from .requests import Listing
 from .wire import Answer, Failure, Problem, Request, as_bytes, bytes_in, to_base64
 
-# A node says something at least every ten seconds.
-SILENCE_SECONDS = 25.0
+PROGRESS_INTERVAL = "KV-Progress-Interval-Ms"
+# A node that has promised a `progress` event every second is considered hung after this long.
+SILENCE_SECONDS = 6.0
+# The same for a node of 0.2.0, which sends one every ten seconds.
+SILENCE_SECONDS_WITHOUT_INTERVAL = 25.0
 PAUSE_SECONDS_MAX = 1.0
+# How much faster than a node's clock the client's clock may run.
+DRIFT = 1.001
+# A longer delay of an event is not attributed to drift: that would hide a caller that stays behind.
+DRIFT_DELAY_SECONDS_MAX = 1.0
+
+
+@dataclass(frozen=True)
+class Progress:
+    """A `progress` event."""
+
+    token: str | None
+    complete_at: float
+    """Every write that was acknowledged before this time on the client's clock precedes the event."""
+    behind: tuple[int, ...]
 
 
 @dataclass
@@ -30,6 +49,11 @@ class Watcher:
     timeout: float
     token: str | None
     """Covers all events before the one that was returned last."""
+    behind: tuple[int, ...] = ()
+    _complete_at: float = -math.inf
+    # The stream's last `elapsed_ms`, and the local time that corresponds to it.
+    _stream_clock: tuple[int, float] = (0, 0.0)
+    _node: str = ""
     _newest_token: str | None = None
     # The cluster that responded first. Another one at the same addresses rejects the watch.
     _cluster: str = ""
@@ -43,7 +67,7 @@ class Watcher:
     # Of the last event since the newest token: by it, the cluster can tell whether it has lost that event.
     _anchor: str | None = None
     # Events, and the tokens between them.
-    _ready: deque[Event | str] = field(default_factory=deque)
+    _ready: deque[Event | Progress] = field(default_factory=deque)
     _listing: Listing | None = None
     _failed: set[str] = field(default_factory=set)
     _pause: float = PAUSE_SECONDS
@@ -51,12 +75,25 @@ class Watcher:
     def __post_init__(self) -> None:
         self._newest_token = self.token
 
+    @property
+    def age(self) -> float:
+        """Seconds since the last time that the returned events are known to cover."""
+        return self.nodes.clock() - self._complete_at
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether a stream is open."""
+        return self._stream is not None and not self._is_closed
+
     def start(self) -> Steps[None]:
         """Waits until nothing that happens from now on is missed. Fails if that takes longer than the timeout."""
         ends_at = self.nodes.clock() + self.timeout
         while not self._has_begun:
             yield from self._advance(ends_at)
             self._has_begun = bool(self._listing or (self._stream and self._newest_token))
+            while self._ready and isinstance(first := self._ready[0], Progress):
+                self._ready.popleft()
+                self._reach(first)
 
     def close(self) -> Stream | None:
         """Ends the watch. The stream is to be closed."""
@@ -71,10 +108,15 @@ class Watcher:
                 yield from self._advance(None)
             if self._is_closed:
                 return None
-            told = self._ready.popleft()
-            if isinstance(told, Event):
-                return told
-            self.token = told
+            item = self._ready.popleft()
+            if isinstance(item, Event):
+                return item
+            self._reach(item)
+
+    def _reach(self, progress: Progress) -> None:
+        """Takes a `progress` event, once the caller has handled all earlier events."""
+        self.token, self.behind = progress.token or self.token, progress.behind
+        self._complete_at = max(self._complete_at, progress.complete_at)
 
     def _advance(self, ends_at: float | None) -> Steps[None]:
         if self._listing:
@@ -91,16 +133,17 @@ class Watcher:
         token = self._newest_token or ""
         if token and self._anchor:
             token = f"{token.partition('.')[0]}.{self._anchor}"
-        headers = {"KV-Partial-Resume": "true"}
+        headers = {"KV-Partial-Resume": "true", PROGRESS_INTERVAL: "1000"}
         request = Request("POST", f"/v1/watch?{query}", headers=headers, body=as_bytes(token))
         seconds = max(ATTEMPT_SECONDS, self.timeout / 2)
         request = bound(self._pinned(request), seconds, self.timeout)
-        reply: Stream | Answer | Failure = yield Listen(node, request, seconds, SILENCE_SECONDS)
+        self._stream_clock = (0, self.nodes.clock())
+        reply: Stream | Answer | Failure = yield Listen(node, request, seconds, silence_max)
         if isinstance(reply, Stream) or (isinstance(reply, Answer) and reply.status == 410):
             self._cluster = self._cluster or reply.headers.get("kv-cluster", "").partition(".")[0]
         if isinstance(reply, Stream):
             self.nodes.use(node)
-            self._stream, self._text = reply, bytearray()
+            self._stream, self._text, self._node = reply, bytearray(), node
             self._failed.clear()
             return
         problem = Problem.in_reply(reply)
@@ -109,6 +152,7 @@ class Watcher:
             self._newest_token = problem.token
             self._seen.clear()
             self._anchor = None
+            self._complete_at = -math.inf
             self._ready.append(Event("restart", b"", 0))
             self._listing = Listing(self.prefix, keys_only=not self.values)
             return
@@ -145,6 +189,9 @@ class Watcher:
         data: bytes = yield Receive(stream)
         if not data:
             self._stream = None
+            # The node has failed or is cut off, so the others go first.
+            if len(self.nodes) > 1:
+                self._failed.add(self._node)
             yield from self._wait()
             return
         self._pause = PAUSE_SECONDS
@@ -161,9 +208,10 @@ class Watcher:
         fields = dict(line.split(": ", 1) for line in text.split("\n") if ": " in line)
         kind = fields.get("event", "")
         if kind == "progress":
-            self._newest_token = json.loads(fields["data"])["token"]
-            self._anchor = None
-            self._ready.append(self._newest_token)
+            progress = self._progress(json.loads(fields["data"]))
+            if progress.token:
+                self._newest_token, self._anchor = progress.token, None
+            self._ready.append(progress)
         elif is_event(kind):
             change = json.loads(fields["data"])
             partition, version = change["partition"], change["version"]
@@ -172,6 +220,23 @@ class Watcher:
                 self._anchor = change.get("anchor")
                 key, value = bytes_in(change, "key"), bytes_in(change, "value")
                 self._ready.append(Event(kind, key or b"", version, value))
+
+    def _progress(self, data: dict[str, Any]) -> Progress:
+        """Dates an event by the node's `elapsed_ms`, since it may have waited in buffers for a slow caller."""
+        last_ms, last_time = self._stream_clock
+        elapsed_ms, age_ms = data.get("elapsed_ms", last_ms), data.get("age_ms")
+        now, passed = self.nodes.clock(), (elapsed_ms - last_ms) / 1000
+        drift = DRIFT if now - last_time - passed < DRIFT_DELAY_SECONDS_MAX else 1.0
+        sent_at = min(last_time + passed * drift, now)
+        self._stream_clock = (elapsed_ms, sent_at)
+        complete_at = -math.inf if age_ms is None else sent_at - age_ms / 1000
+        return Progress(data.get("token"), complete_at, tuple(data.get("behind", ())))
+
+
+def silence_max(headers: Mapping[str, str]) -> float:
+    """Seconds after which the silent stream of a response with these headers is abandoned."""
+    has_interval = PROGRESS_INTERVAL.lower() in headers
+    return SILENCE_SECONDS if has_interval else SILENCE_SECONDS_WITHOUT_INTERVAL
 
 
 def is_event(kind: str) -> TypeGuard[EventKind]:

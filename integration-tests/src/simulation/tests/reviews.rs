@@ -1,0 +1,145 @@
+//! Plan reviews, held against what happens: each node and zone whose failure a review calls harmless is failed.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvapi::plans::PlanPreview;
+use kvcore::faults::Hold;
+use kvcore::partition::WriteOutcome;
+use kvcore::{GroupId, Reply};
+use kvnode::status::draft::{Draft, prepare};
+use kvnode::status::{self, preview};
+use kvnode::view::View;
+use migration::Step;
+use placement::Change;
+
+use super::stage::{FOR_EVER, Stage, serving_leader};
+use crate::simulation::Setup;
+use crate::simulation::profile::SECONDS;
+
+/// A cluster with one spare, in which some nodes are dead and changes are about to be applied.
+#[derive(Clone, Copy)]
+struct Scenario {
+    members: usize,
+    dead: &'static [usize],
+    changes: fn(&Stage, usize) -> Vec<Change>,
+}
+
+impl Scenario {
+    fn set_up(self) -> (Stage, Vec<Change>) {
+        let setup = Setup {
+            founders: self.members,
+            spares: 1,
+            zones: 3,
+            partition_bits: 3,
+            ..Setup::scripted(1)
+        };
+        let mut stage = Stage::with(setup);
+        self.dead.iter().for_each(|node| stage.world.kill(*node, FOR_EVER / 2));
+        stage.run(8 * SECONDS);
+        let changes = (self.changes)(&stage, self.members);
+        (stage, changes)
+    }
+
+    /// Whether all partitions accept writes after these nodes have failed: before the plan, or once it waits at a step.
+    fn survives(self, victims: &[usize], step: Option<Step>) -> bool {
+        let (mut stage, changes) = self.set_up();
+        if let Some(step) = step {
+            stage.hold(Some(Hold::At(step)));
+            stage.plan(&changes);
+            stage.run(10 * SECONDS);
+        }
+        victims.iter().for_each(|node| stage.world.kill(*node, FOR_EVER / 2));
+        stage.run(5 * SECONDS);
+        stage.cluster().ring.partition_bits().partitions().all(|partition| {
+            let Some(leader) = serving_leader(&stage.world, GroupId::of_partition(partition))
+            else {
+                return false;
+            };
+            let request = stage.world.put(leader, partition, &format!("k{partition}"), "v");
+            stage.run(SECONDS / 2);
+            matches!(stage.answer(request), Some(Reply::Written(WriteOutcome::Put(_))))
+        })
+    }
+
+    /// Returns how many claims of harmlessness were checked.
+    fn check(self) -> usize {
+        let (stage, changes) = self.set_up();
+        let (review, state) = (review(&stage, &changes), stage.cluster());
+        let live = || (0..=self.members).filter(|node| !self.dead.contains(node));
+        let registration = |node: usize| &state.nodes[&stage.id(node)].registration;
+        let mut claims: Vec<(Vec<usize>, Option<Step>)> = Vec::new();
+        for node in live() {
+            let is_named = |risk: &String| {
+                risk.contains("any one node")
+                    || risk.split([' ', ',']).any(|it| it == registration(node).name.as_str())
+            };
+            if review.risks.iter().any(|risk| risk.contains("unaffected") && is_named(risk)) {
+                claims.extend([Step::Copying, Step::Swapping].map(|step| (vec![node], Some(step))));
+            }
+            if review.before.survives_node_loss {
+                claims.push((vec![node], None));
+            }
+            if review.before.survives_zone_loss && node < 3 {
+                let zone = live().filter(|it| registration(*it).zone == registration(node).zone);
+                claims.push((zone.collect(), None));
+            }
+        }
+        for (victims, step) in &claims {
+            assert!(
+                self.survives(victims, *step),
+                "{victims:?} at {step:?} is not harmless: {review:#?}"
+            );
+        }
+        claims.len()
+    }
+}
+
+fn review(stage: &Stage, changes: &[Change]) -> PlanPreview {
+    let view = Arc::new(View::new(stage.cluster()));
+    let prepared = Some(prepare(&view, changes, stage.world.reports()));
+    let draft = preview::draft(&Draft { view, prepared });
+    draft.preview.unwrap_or_else(|| panic!("{:?}", draft.refusal))
+}
+
+#[test]
+fn what_the_review_of_a_healthy_cluster_calls_harmless_is_harmless() {
+    assert!(
+        Scenario { members: 4, dead: &[], changes: |it, spare| vec![it.join(spare)] }.check() > 10
+    );
+}
+
+#[test]
+fn what_a_review_calls_harmless_beside_a_dead_node_is_harmless() {
+    let scenarios = [
+        Scenario { members: 4, dead: &[1], changes: |it, _| vec![Change::Remove(it.id(1))] },
+        Scenario { members: 4, dead: &[0], changes: |it, _| vec![Change::Remove(it.id(0))] },
+        Scenario { members: 4, dead: &[1], changes: |it, spare| vec![it.replace(1, spare)] },
+        Scenario { members: 5, dead: &[2], changes: |it, spare| vec![it.join(spare)] },
+    ];
+    assert!(scenarios.map(Scenario::check).iter().sum::<usize>() > 0);
+}
+
+#[test]
+fn status_does_not_advise_replacing_a_dead_node_that_is_being_drained() {
+    let (mut stage, _) = Scenario { members: 4, dead: &[], changes: |_, _| Vec::new() }.set_up();
+    stage.hold(Some(Hold::At(Step::Copying)));
+    stage.plan(&[Change::Drain(stage.id(3))]);
+    stage.world.kill(3, FOR_EVER / 2);
+    stage.run(8 * SECONDS);
+    let view = View::new(stage.cluster());
+    let hint = status::status(&view, Duration::ZERO, &stage.world.reports(), false)
+        .hint
+        .unwrap_or_default();
+    assert!(hint.contains("kvctl remove") && !hint.contains("kvctl replace"), "{hint}");
+}
+
+#[test]
+fn a_review_does_not_say_that_replicas_move_from_a_dead_node_that_keeps_them() {
+    let changes = |it: &Stage, _| vec![Change::Remove(it.id(1))];
+    let (stage, changes) = Scenario { members: 6, dead: &[1, 3], changes }.set_up();
+    let risks = review(&stage, &changes).risks;
+    let moved: Vec<_> = risks.iter().filter(|risk| risk.contains("move from")).collect();
+    assert!(moved.iter().all(|risk| risk.contains("move from n1 (down)")), "{risks:?}");
+    assert!(risks.iter().any(|risk| risk.contains("has to wait for n3")), "{risks:?}");
+}

@@ -1,0 +1,147 @@
+//! What a failure during a plan would do. Every sentence is computed from the replicas that respond, and the simulator
+//! fails what the sentences call harmless.
+
+use kvcore::cluster;
+use kvcore::decisions::survey::{Outlook, Survey};
+use kvcore::report::Reports;
+use placement::{Availability, NodeId, RingPlan};
+
+use super::draft::Prepared;
+use super::plans::name_of;
+use super::words::{all_of, any_of, count, sorted};
+use crate::view::View;
+
+/// The fault tolerance around a plan.
+pub(super) struct Risks<'a> {
+    view: &'a View,
+    plan: &'a RingPlan,
+    reports: &'a Reports,
+    pub outlook: Outlook,
+    membership: Availability,
+}
+
+impl<'a> Risks<'a> {
+    pub fn new(view: &'a View, Prepared { plan, reports, .. }: &'a Prepared) -> Self {
+        let survey =
+            Survey { state: &view.state, reports, is_live: |node| is_live(plan, reports, node) };
+        Self {
+            view,
+            plan,
+            reports,
+            outlook: survey.outlook(&plan.target),
+            membership: survey.cluster_group(),
+        }
+    }
+
+    pub fn sentences(&self) -> Vec<String> {
+        [self.failures(), self.missing_nodes(), self.targets()].concat()
+    }
+
+    fn failures(&self) -> Vec<String> {
+        let Outlook { before, during, .. } = &self.outlook;
+        let unavailable = before.availability.without_leader;
+        let mut risks = Vec::new();
+        if unavailable > 0 {
+            risks.push(format!("already unavailable: {}", count(unavailable, "partition")));
+        }
+        match during.stopped_by_node.values().max() {
+            Some(most) => risks.push(format!(
+                "if {} fails during the plan, up to {most} partitions are unavailable until it returns",
+                any_of(self.names(during.stopped_by_node.keys().copied()))
+            )),
+            None if during.without_leader == 0 && unavailable == 0 => {
+                risks.push("clients are unaffected if any one node fails during the plan".to_owned());
+            }
+            None => {}
+        }
+        if !during.stopped_by_zone.is_empty() {
+            let zones = any_of(during.stopped_by_zone.keys());
+            risks.push(format!(
+                "if zone {zones} fails during the plan, some partitions become unavailable"
+            ));
+        }
+        risks
+    }
+
+    fn missing_nodes(&self) -> Vec<String> {
+        let mut risks = Vec::new();
+        let losers =
+            self.plan.nodes.iter().filter(|it| it.copies_lost > 0 && !self.plan.flows.is_empty());
+        let sources = self.names(losers.map(|it| it.node).filter(|it| !self.is_live(*it)));
+        if !sources.is_empty() {
+            let names = all_of(sources);
+            risks.push(format!(
+                "replicas that move from {names} (down) are copied from other nodes"
+            ));
+            if !cluster::is_repair(&self.plan.changes) {
+                risks.push(format!("a rollback is possible only if {names} can be restarted"));
+            }
+        }
+        // The new ring is published only when every owner of each moved partition is up and current.
+        let (mut down, mut set_aside) = (Vec::new(), Vec::new());
+        for moved in self
+            .plan
+            .diff
+            .partitions
+            .iter()
+            .filter(|it| !it.gained.is_empty() || !it.lost.is_empty())
+        {
+            for node in self.plan.target.owner_ids(moved.partition) {
+                let replicas = self.reports.get(&node).map_or(&[][..], |report| &report.replicas);
+                let index = replicas.binary_search_by_key(&moved.partition, |it| it.partition);
+                if !self.is_live(node) {
+                    down.push(node);
+                } else if index.is_ok_and(|index| replicas[index].raft.is_set_aside) {
+                    set_aside.push(node);
+                }
+            }
+        }
+        if !down.is_empty() {
+            risks.push(format!(
+                "the plan has to wait for {} (currently down)",
+                all_of(self.names(down))
+            ));
+        }
+        if !set_aside.is_empty() {
+            risks.push(format!(
+                "the plan has to wait until the replicas that are set aside on {} are repaired: see `kvctl status`",
+                all_of(self.names(set_aside))
+            ));
+        }
+        risks
+    }
+
+    /// A target may also hold replicas that partitions cannot do without.
+    fn targets(&self) -> Vec<String> {
+        let Outlook { before, during, .. } = &self.outlook;
+        let targets = self.plan.nodes.iter().filter(|it| it.copies_gained > 0).map(|it| it.node);
+        let harmless: Vec<NodeId> = targets
+            .filter(|it| self.is_live(*it) && !during.stopped_by_node.contains_key(it))
+            .collect();
+        if harmless.is_empty() || before.availability.without_leader > 0 {
+            return Vec::new();
+        }
+        let can_cancel =
+            harmless.iter().all(|it| !self.membership.stopped_by_node.contains_key(it));
+        vec![format!(
+            "if {} fails before it takes over, the plan stalls, but clients are unaffected{}",
+            any_of(self.names(harmless)),
+            if can_cancel { "; you can then run `kvctl migrate cancel`" } else { "" }
+        )]
+    }
+
+    fn is_live(&self, node: NodeId) -> bool {
+        is_live(self.plan, self.reports, node)
+    }
+
+    fn names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+        let mut nodes: Vec<NodeId> = nodes.into_iter().collect();
+        nodes.sort_unstable();
+        nodes.dedup();
+        sorted(nodes.into_iter().map(|node| name_of(self.view, node)))
+    }
+}
+
+fn is_live(plan: &RingPlan, reports: &Reports, node: NodeId) -> bool {
+    reports.contains_key(&node) && plan.changes.iter().all(|it| it.lost() != Some(node))
+}

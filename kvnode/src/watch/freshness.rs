@@ -1,0 +1,247 @@
+//! How fresh the feeds are, and whether this node is the wrong one to watch on.
+//!
+//! Silence proves nothing. A feed is only as fresh as the last time for which a leader has confirmed that the feed has
+//! every committed event (see `kvcore/src/group/freshness.rs`).
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use kvcore::Time;
+use placement::PartitionId;
+use rand::seq::SliceRandom;
+
+use super::feed::Feed;
+use super::{Scope, State};
+use crate::rpc::events::LEADER_SEARCHES_MAX;
+
+/// Partitions whose leaders are contacted for a new watch that has no recent confirmation.
+const CONTACTS: usize = 3;
+
+/// The thresholds, under the cluster's election timeout.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    /// A new watch needs a confirmation that is younger than this, or a response from a leader.
+    recent: Duration,
+    /// A feed with an older confirmation is behind. It outlasts an election, and the bound that older peers give.
+    behind: Duration,
+    /// A feed is lost when no current replica has responded for this long.
+    lost: Duration,
+    /// How long a peer's report of a leader counts.
+    report: Duration,
+}
+
+impl Limits {
+    pub fn new(scaled: impl Fn(Duration) -> Duration) -> Self {
+        Self {
+            recent: scaled(Duration::from_millis(1200)),
+            behind: scaled(Duration::from_secs(5)),
+            lost: scaled(Duration::from_secs(3)),
+            report: scaled(Duration::from_secs(6)),
+        }
+    }
+}
+
+/// What is known about one feed.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Evidence {
+    /// The feed has every event that was committed before this time.
+    confirmed_at: Option<Time>,
+    /// When a replica that is in contact with a leader last responded.
+    followed_at: Option<Time>,
+    /// The first and the last time since then that a peer has reported a leader.
+    reported: Option<(Time, Time)>,
+}
+
+impl Evidence {
+    pub fn confirm(&mut self, time: Time) {
+        self.confirmed_at = self.confirmed_at.max(Some(time));
+    }
+
+    pub fn follow(&mut self, now: Time) {
+        (self.followed_at, self.reported) = (Some(now), None);
+    }
+
+    /// A peer reaches the partition's leader.
+    pub fn report_leader(&mut self, now: Time, limits: Limits) {
+        let current = self.reported.filter(|(_, last)| now.since(*last) < limits.report);
+        self.reported = Some((current.map_or(now, |(first, _)| first), now));
+    }
+
+    fn is_confirmed_within(&self, time: Duration, now: Time) -> bool {
+        self.confirmed_at.is_some_and(|at| now.since(at) < time)
+    }
+
+    fn is_lost(&self, now: Time, limits: Limits) -> bool {
+        self.followed_at.is_none_or(|at| now.since(at) >= limits.lost)
+    }
+
+    /// Whether the partition has had a leader for longer than this node would need to find it.
+    fn is_led_elsewhere(&self, now: Time, limits: Limits) -> bool {
+        self.reported.is_some_and(|(first, last)| {
+            now.since(first) >= limits.lost && now.since(last) < limits.report
+        })
+    }
+}
+
+/// How fresh a watcher is once it has received everything before a token.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Freshness {
+    /// The watcher has every event that was committed before this time.
+    pub confirmed_at: Option<Time>,
+    /// The partitions whose recent events may be missing, in order.
+    pub behind: Vec<PartitionId>,
+    /// The partitions in `behind` that have no reachable leader.
+    pub unavailable: Vec<PartitionId>,
+}
+
+/// The partitions that are behind, as of the last tick.
+#[derive(Debug, Default)]
+pub(super) struct Behind {
+    all: BTreeSet<PartitionId>,
+    unavailable: BTreeSet<PartitionId>,
+}
+
+impl State {
+    /// Updates which partitions are behind, and returns those that have changed.
+    pub(super) fn update_behind(&mut self, now: Time, limits: Limits) -> BTreeSet<PartitionId> {
+        let mut behind = Behind::default();
+        for (&partition, feed) in self.feeds.iter().filter(|(_, feed)| feed.is_started) {
+            if !feed.evidence.is_confirmed_within(limits.behind, now) {
+                behind.all.insert(partition);
+                behind.unavailable.extend(feed.is_unavailable().then_some(partition));
+            }
+        }
+        let old = std::mem::replace(&mut self.behind, behind);
+        &(&old.all ^ &self.behind.all) | &(&old.unavailable ^ &self.behind.unavailable)
+    }
+
+    /// The freshness of a watcher at the heads of its feeds.
+    pub(super) fn freshness(&self, scope: Scope) -> Freshness {
+        let mut freshness = Freshness { confirmed_at: Some(Time::NEVER), ..Freshness::default() };
+        for partition in scope.partitions() {
+            let feed = self.feeds.get(&partition);
+            let confirmed_at = feed.and_then(|feed| feed.evidence.confirmed_at);
+            freshness.confirmed_at = freshness.confirmed_at.min(confirmed_at);
+            if confirmed_at.is_none() || self.behind.all.contains(&partition) {
+                freshness.behind.push(partition);
+                freshness
+                    .unavailable
+                    .extend(feed.filter(|it| it.is_unavailable()).map(|_| partition));
+            }
+        }
+        freshness
+    }
+
+    /// A partition that shows that watchers of this scope should use another node: this node follows none of the
+    /// scope's partitions, or fails to follow one whose leader a peer reaches.
+    pub(super) fn cut_off_from(
+        &self,
+        scope: Scope,
+        now: Time,
+        limits: Limits,
+    ) -> Option<PartitionId> {
+        let mut follows_any = false;
+        for (&partition, feed) in self.feeds.range(scope.range()) {
+            if feed.evidence.is_led_elsewhere(now, limits) {
+                return Some(partition);
+            }
+            follows_any |= !feed.is_started || !feed.evidence.is_lost(now, limits);
+        }
+        (!follows_any).then_some(PartitionId::new(scope.first))
+    }
+
+    /// Whether a leader in the scope has been in contact since about the time at which a request arrived. If not, this
+    /// requests renewals to find out.
+    pub(super) fn has_contact(
+        &mut self,
+        scope: Scope,
+        since: Instant,
+        now: Time,
+        limits: Limits,
+    ) -> bool {
+        let is_in_contact = |feed: &Feed| {
+            feed.evidence.is_confirmed_within(limits.recent, now)
+                || feed.renewal.succeeded_at.is_some_and(|at| at >= since)
+        };
+        if self.feeds.range(scope.range()).any(|(_, feed)| is_in_contact(feed)) {
+            return true;
+        }
+        let feeds = self.feeds.range_mut(scope.range()).map(|(_, feed)| feed);
+        let candidates = feeds.filter(|feed| !feed.is_unavailable() && feed.renewal.failures == 0);
+        candidates.take(CONTACTS).for_each(|feed| feed.renew_after(since));
+        false
+    }
+
+    /// Some unavailable partitions to ask peers about. Those that a peer has reported before go first.
+    pub(super) fn leaderless_sample(&self) -> Vec<PartitionId> {
+        let unavailable = self.feeds.iter().filter(|(_, feed)| feed.is_unavailable());
+        let mut sample: Vec<_> = unavailable.collect();
+        sample.shuffle(&mut rand::rng());
+        sample.sort_by_key(|(_, feed)| feed.evidence.reported.is_none());
+        sample.into_iter().take(LEADER_SEARCHES_MAX).map(|(partition, _)| *partition).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use placement::NodeId;
+
+    use super::*;
+
+    const BOTH: Scope = Scope { first: 0, count: 2 };
+    const FIRST: PartitionId = PartitionId::new(0);
+    const SECOND: PartitionId = PartitionId::new(1);
+
+    fn at(seconds: u64) -> Time {
+        Time::ZERO + Duration::from_secs(seconds)
+    }
+
+    fn limits() -> Limits {
+        Limits::new(|time| time)
+    }
+
+    /// Two feeds that were last followed and confirmed at these times.
+    fn followed_until(seconds: [u64; 2]) -> State {
+        let mut state = State::default();
+        for (partition, seconds) in BOTH.partitions().zip(seconds) {
+            let mut feed = Feed::new(NodeId::from_u128(1), Instant::now());
+            feed.is_started = true;
+            feed.evidence.follow(at(seconds));
+            feed.evidence.confirm(at(seconds));
+            state.feeds.insert(partition, feed);
+        }
+        state
+    }
+
+    #[test]
+    fn a_partition_without_a_leader_is_named_and_ends_only_its_own_watches() {
+        let mut state = followed_until([100, 90]);
+        state.feeds.get_mut(&SECOND).unwrap().back_off(Instant::now());
+        assert_eq!(state.update_behind(at(100), limits()), BTreeSet::from([SECOND]));
+        assert_eq!(state.update_behind(at(101), limits()), BTreeSet::new());
+        let expected = Freshness {
+            confirmed_at: Some(at(90)),
+            behind: vec![SECOND],
+            unavailable: vec![SECOND],
+        };
+        assert_eq!(state.freshness(BOTH), expected);
+        assert_eq!(state.cut_off_from(BOTH, at(101), limits()), None);
+        assert_eq!(state.cut_off_from(Scope::single(SECOND), at(101), limits()), Some(SECOND));
+        assert_eq!(state.cut_off_from(BOTH, at(103), limits()), Some(FIRST));
+    }
+
+    #[test]
+    fn a_leader_that_only_peers_reach_ends_the_watches_while_peers_report_it() {
+        let mut state = followed_until([200, 90]);
+        let report = |state: &mut State, seconds| {
+            state.feeds.get_mut(&SECOND).unwrap().evidence.report_leader(at(seconds), limits());
+        };
+        report(&mut state, 100);
+        assert_eq!(state.cut_off_from(BOTH, at(102), limits()), None, "it may just have recovered");
+        report(&mut state, 102);
+        assert_eq!(state.cut_off_from(BOTH, at(103), limits()), Some(SECOND));
+        assert_eq!(state.cut_off_from(BOTH, at(108), limits()), None);
+        report(&mut state, 120);
+        assert_eq!(state.cut_off_from(BOTH, at(121), limits()), None);
+    }
+}

@@ -1,0 +1,299 @@
+//! The rate of a plan and the time left, measured from its records over time.
+//!
+//! A plan is a pipeline: each move is transferred, then verified, and each stage has its own rate. The stages share a
+//! node's pacer, so verification can fall behind the transfers, and gets their share when they end. After the cut-over,
+//! all moves are verified once more. The results are only shown to people.
+
+use crate::ids::PlanId;
+use crate::moves::Move;
+use crate::plan::Plan;
+use crate::stage::{Stage, Step};
+
+/// The round trips of a move take about as long as this many bytes.
+const MOVE_OVERHEAD_BYTES: f64 = 256.0 * 1024.0;
+/// A rate follows the last third of the time that it was measured, within these bounds.
+const MEMORY_MS: (f64, f64) = (8_000.0, 600_000.0);
+/// Verification that had to wait for the transfers then runs about as fast as they did under heavy load, and three or
+/// four times as fast under light load. This factor is within two of both.
+const VERIFY_SPEEDUP: f64 = 1.8;
+/// A throttle does not slow verification. This rate, in bytes per millisecond, is assumed until it is measured.
+const VERIFY_RATE_BESIDE_THROTTLE: f64 = 100.0 * 1024.0;
+/// Verifications finish in bursts, so a rate needs this long to settle.
+const GUESS_MS: f64 = 4_000.0;
+/// From the last verification until the ring is published.
+const PUBLICATION_MS: f64 = 400.0;
+
+/// The speed of a plan.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Estimate {
+    /// Bytes transferred per second; 0 while nothing is being transferred.
+    pub bytes_per_second: u64,
+    /// Milliseconds until the ring is published, and after that until the new owners are verified. None while the plan
+    /// is paused or blocked, and until a rate is known.
+    pub left_ms: Option<u64>,
+}
+
+/// Measures one plan. Times are milliseconds on any monotonic clock.
+#[derive(Clone, Copy, Debug)]
+pub struct Meter {
+    plan: PlanId,
+    throttle: u64,
+    at_ms: u64,
+    work: Work,
+    transfer: Rate,
+    verify: Rate,
+}
+
+/// The work of a plan's current phase, in bytes with the overhead of each move.
+#[derive(Clone, Copy, Debug, Default)]
+struct Work {
+    is_published: bool,
+    is_stopped: bool,
+    transfer: Amount,
+    verify: Amount,
+    /// The size of the moves that are being transferred. About as much is verified after the last transfer.
+    in_flight: f64,
+    /// The mean size of a move.
+    move_size: f64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Amount {
+    done: f64,
+    left: f64,
+    is_busy: bool,
+}
+
+/// Work per busy time, in which older samples weigh less. Progress is recorded in steps.
+#[derive(Clone, Copy, Debug, Default)]
+struct Rate {
+    bytes: f64,
+    ms: f64,
+    total_ms: f64,
+    /// Busy time since the last step.
+    pending_ms: f64,
+    /// The usual time between two steps.
+    gap_ms: f64,
+    /// Measurements replace it during their first [`GUESS_MS`].
+    guess: Option<f64>,
+    /// Many verifications run side by side, so the time until the first one ends says nothing about the rate.
+    is_filling: bool,
+}
+
+impl Meter {
+    /// Starts to measure. If the plan has made progress already, its average is the first sample.
+    #[must_use]
+    pub fn new(plan: &Plan, throttle: u64, now_ms: u64) -> Self {
+        let (work, mut transfer) = (Work::of(plan, throttle), Rate::default());
+        let recorded_ms = plan.moves.iter().map(|it| it.progress.at_ms).max().unwrap_or(0);
+        transfer.add(work.transfer.done, recorded_ms.saturating_sub(plan.applied_at_ms) as f64);
+        transfer.pending_ms = 0.0;
+        Self { plan: plan.id, throttle, at_ms: now_ms, work, transfer, verify: Rate::default() }
+    }
+
+    /// The plan that it measures.
+    #[must_use]
+    pub fn plan(&self) -> PlanId {
+        self.plan
+    }
+
+    /// Takes the plan's next state.
+    #[must_use]
+    pub fn observe(mut self, plan: &Plan, throttle: u64, now_ms: u64) -> Self {
+        let work = Work::of(plan, throttle);
+        self.advance(work, now_ms);
+        if std::mem::replace(&mut self.throttle, throttle) != throttle {
+            self.transfer = Rate::default();
+        }
+        self
+    }
+
+    /// The estimate for the last state, at a later time.
+    #[must_use]
+    pub fn estimate(mut self, now_ms: u64) -> Estimate {
+        self.advance(self.work, now_ms);
+        let is_transferring = self.work.transfer.is_busy;
+        let rate = self.transfer.per_ms().filter(|_| is_transferring).unwrap_or(0.0);
+        Estimate {
+            bytes_per_second: (rate * 1000.0) as u64,
+            left_ms: self.left_ms().map(|it| it as u64),
+        }
+    }
+
+    fn advance(&mut self, work: Work, now_ms: u64) {
+        let passed_ms = now_ms.saturating_sub(self.at_ms) as f64;
+        let before = std::mem::replace(&mut self.work, work);
+        self.at_ms = now_ms;
+        if before.is_published != work.is_published {
+            // Verification has the nodes to itself now. Its earlier rate counts only until there is a new one.
+            self.verify = Rate::guess(self.verify.per_ms());
+            return;
+        }
+        let stages = [
+            (&mut self.transfer, before.transfer, work.transfer),
+            (&mut self.verify, before.verify, work.verify),
+        ];
+        for (rate, before, now) in stages {
+            rate.add(now.done - before.done, if before.is_busy { passed_ms } else { 0.0 });
+        }
+        if before.transfer.left > 0.0 && work.transfer.left == 0.0 {
+            self.verify = Rate::guess(self.verify_rate_alone());
+        }
+    }
+
+    fn left_ms(&self) -> Option<f64> {
+        let Work { is_published, is_stopped, transfer, verify, in_flight, .. } = self.work;
+        if is_stopped || (is_published && verify.left == 0.0) {
+            return None;
+        }
+        let publication_ms = if is_published { 0.0 } else { PUBLICATION_MS };
+        if verify.left == 0.0 {
+            return Some(publication_ms);
+        }
+        if transfer.left == 0.0 {
+            return Some(self.verify.time_ms(verify.left, self.verify.per_ms()?) + publication_ms);
+        }
+        let transfer_ms = self.transfer.time_ms(transfer.left, self.transfer.per_ms()?);
+        let verified_meanwhile = self.verify_rate_now()? * transfer_ms;
+        let backlog = (verify.left - verified_meanwhile).max(in_flight);
+        Some(transfer_ms + backlog / self.verify_rate_alone()? + publication_ms)
+    }
+
+    /// The rate of verification beside the transfers.
+    fn verify_rate_now(&self) -> Option<f64> {
+        let transfer = self.transfer.per_ms()?;
+        let is_throttled = transfer * 1000.0 > self.throttle as f64 / 2.0;
+        let assumed =
+            if is_throttled { transfer.max(VERIFY_RATE_BESIDE_THROTTLE) } else { transfer };
+        // No move has been verified in the time so far.
+        let at_most = self.work.move_size / self.verify.pending_ms.max(1.0);
+        Some(self.verify.per_ms().unwrap_or(assumed.min(at_most)))
+    }
+
+    /// The rate of verification once the transfers have ended.
+    fn verify_rate_alone(&self) -> Option<f64> {
+        let (transfer, verify) = (self.transfer.per_ms()?, self.verify_rate_now()?);
+        let is_starved = verify < transfer / 4.0;
+        Some(if is_starved { transfer * VERIFY_SPEEDUP } else { transfer.max(verify) })
+    }
+}
+
+impl Rate {
+    fn add(&mut self, bytes: f64, busy_ms: f64) {
+        self.pending_ms += busy_ms;
+        if bytes <= 0.0 {
+            return;
+        }
+        let step_ms = std::mem::take(&mut self.pending_ms);
+        if std::mem::take(&mut self.is_filling) {
+            return;
+        }
+        self.total_ms += step_ms;
+        let memory_ms = (self.total_ms / 3.0).clamp(MEMORY_MS.0, MEMORY_MS.1);
+        let kept = memory_ms / (memory_ms + step_ms);
+        self.bytes = self.bytes * kept + bytes;
+        self.ms = self.ms * kept + step_ms;
+        self.gap_ms = step_ms.max(self.gap_ms * kept);
+    }
+
+    /// A rate that counts until it has been measured.
+    fn guess(per_ms: Option<f64>) -> Self {
+        Self { guess: per_ms, is_filling: per_ms.is_some(), ..Self::default() }
+    }
+
+    /// The rate falls while the next step is overdue.
+    fn per_ms(&self) -> Option<f64> {
+        let overdue_ms = (self.pending_ms - 2.0 * self.gap_ms).max(0.0);
+        let measured =
+            (self.bytes > 0.0 && self.ms > 0.0).then(|| self.bytes / (self.ms + overdue_ms));
+        let weight = (self.total_ms / GUESS_MS).min(1.0);
+        match (measured, self.guess) {
+            (Some(measured), Some(guess)) => Some(weight * measured + (1.0 - weight) * guess),
+            (measured, guess) => measured.or(guess),
+        }
+    }
+
+    /// The time for this much work, part of which has been done since the last step.
+    fn time_ms(&self, left: f64, per_ms: f64) -> f64 {
+        let whole_ms = left / per_ms;
+        (whole_ms - self.pending_ms).max(whole_ms / 4.0).max(self.pending_ms / 2.0)
+    }
+}
+
+impl Work {
+    fn of(plan: &Plan, throttle: u64) -> Self {
+        let mut work = Self { is_published: !plan.is_moving(), ..Self::default() };
+        let assumed = mean_bytes(plan);
+        work.move_size = assumed as f64 + MOVE_OVERHEAD_BYTES;
+        for moved in plan.moves.iter().filter(|it| !it.stage.lacks_majority()) {
+            let size = bytes_total(moved, assumed) as f64 + MOVE_OVERHEAD_BYTES;
+            let step = moved.stage.step();
+            work.is_stopped |= matches!(moved.stage, Stage::Blocked { .. } | Stage::Aborted(_));
+            if work.is_published {
+                work.verify.add(size, moved.after_swap.is_some() || step.is_none());
+                work.verify.is_busy = work.verify.left > 0.0;
+                continue;
+            }
+            if moved.gain.is_none() {
+                continue;
+            }
+            work.verify.add(size, step > Some(Step::CatchingUp));
+            work.verify.is_busy |= step == Some(Step::CatchingUp);
+            if step > Some(Step::Copying) {
+                work.transfer.done += size;
+                continue;
+            }
+            let done = size.min(moved.progress.bytes_done as f64);
+            work.transfer.done += done;
+            work.transfer.left += size - done;
+            if step == Some(Step::Copying) {
+                work.transfer.is_busy = true;
+                work.in_flight += size;
+            }
+        }
+        if !work.is_published && (plan.paused || (throttle == 0 && work.transfer.left > 0.0)) {
+            (work.is_stopped, work.transfer.is_busy) = (true, false);
+        }
+        if work.is_stopped {
+            work.verify.is_busy = false;
+        }
+        work
+    }
+}
+
+impl Amount {
+    fn add(&mut self, size: f64, is_done: bool) {
+        *(if is_done { &mut self.done } else { &mut self.left }) += size;
+    }
+}
+
+/// The bytes that a plan has transferred, and those that it transfers in all.
+#[must_use]
+pub fn transferred_bytes(plan: &Plan) -> (u64, u64) {
+    let assumed = mean_bytes(plan);
+    let transfers = plan.moves.iter().filter(|moved| moved.gain.is_some());
+    transfers.fold((0_u64, 0_u64), |(done, total), moved| {
+        (
+            done.saturating_add(moved.progress.bytes_done),
+            total.saturating_add(bytes_total(moved, assumed)),
+        )
+    })
+}
+
+/// Below feature level 14, a transfer has no size until it starts.
+fn is_size_unknown(moved: &Move) -> bool {
+    let is_early = matches!(moved.stage.step(), Some(Step::Pending | Step::Copying));
+    is_early && moved.progress.bytes_total == 0
+}
+
+fn bytes_total(moved: &Move, assumed: u64) -> u64 {
+    if is_size_unknown(moved) { assumed } else { moved.progress.bytes_total }
+}
+
+fn mean_bytes(plan: &Plan) -> u64 {
+    let known = plan.moves.iter().filter(|it| it.gain.is_some() && !is_size_unknown(it));
+    let (count, sum) = known.fold((0_u64, 0_u64), |(count, sum), moved| {
+        (count + 1, sum.saturating_add(moved.progress.bytes_total))
+    });
+    sum / count.max(1)
+}

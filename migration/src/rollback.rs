@@ -1,0 +1,68 @@
+//! When a rollback may reuse the checksum gate of the plan that it undoes.
+//!
+//! An old replica that agreed at that gate has only applied the same log since, like every voter that stays. That is
+//! no longer true once its data has been replaced, so the record names the generation. The owners are still verified
+//! after the swap, before anything is deleted.
+
+use serde::{Deserialize, Serialize};
+
+use crate::advance::mismatch;
+use crate::gate::Gate;
+use crate::ids::Member;
+use crate::moves::Move;
+use crate::observed::Observed;
+use crate::stage::Step;
+
+/// A gate at which a replica agreed with the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EarlierGate {
+    /// The gate.
+    pub gate: Gate,
+    /// The generation of the replica's data that was compared.
+    pub generation: u64,
+}
+
+/// Whether a move can pass with its earlier gate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reuse {
+    /// The replica has the same generation, and has applied the watermark.
+    Yes(Gate),
+    /// The leader has to query this replica first.
+    Unknown(Member),
+    /// The replicas must be compared again.
+    No,
+}
+
+pub(crate) fn reuse(subject: &Move, observed: &Observed) -> Reuse {
+    let (Some(earlier), Some(gain), Some(watermark)) =
+        (subject.earlier_gate, subject.gain, subject.watermark)
+    else {
+        return Reuse::No;
+    };
+    if has_mismatch(observed) || gain.replica == observed.leader {
+        return Reuse::No;
+    }
+    match observed.installations.iter().find(|it| it.replica == gain.replica) {
+        Some(it) if it.generation != earlier.generation => Reuse::No,
+        Some(it) if it.applied >= watermark => Reuse::Yes(earlier.gate),
+        Some(_) | None => Reuse::Unknown(gain),
+    }
+}
+
+/// Whether a move has passed with its earlier gate, and a mismatch has been found since.
+pub(crate) fn is_reused_gate_refuted(subject: &Move, observed: &Observed) -> bool {
+    subject.earlier_gate.is_some_and(|it| subject.gate == Some(it.gate)) && has_mismatch(observed)
+}
+
+fn has_mismatch(observed: &Observed) -> bool {
+    observed.is_mismatch_known || mismatch(observed).is_some()
+}
+
+/// The replica whose generation and applied index a move is waiting for.
+#[must_use]
+pub fn installation_wanted(subject: &Move, observed: &Observed) -> Option<Member> {
+    match reuse(subject, observed) {
+        Reuse::Unknown(member) if subject.stage.step() == Some(Step::CatchingUp) => Some(member),
+        Reuse::Unknown(_) | Reuse::Yes(_) | Reuse::No => None,
+    }
+}

@@ -1,0 +1,92 @@
+//! A rollback reuses the earlier gate only for the same generation, and only while no mismatch is known.
+
+use std::collections::BTreeSet;
+
+use placement::PartitionId;
+
+use super::bench::{Bench, member};
+use crate::{
+    Advance, EarlierGate, Gate, Installation, LogIndex, Move, Observed, Obstacle, ReplicaId, Stage,
+    Standing, Step, Transition, Verification, installation_wanted, next_advance,
+    verification_wanted,
+};
+
+const GATE: Gate = Gate { index: LogIndex(5), digest: 1 };
+
+/// Replica 4 catches up to the watermark 10, in place of replica 3.
+fn catching_up(earlier_gate: Option<EarlierGate>) -> (Move, Observed) {
+    let moved = Move::back_to(PartitionId::new(0), member(4), Some(member(3)), 0);
+    let (stage, watermark) = (Stage::Running(Step::CatchingUp), Some(LogIndex(10)));
+    (Move { stage, watermark, earlier_gate, ..moved }, Bench::new(&[1, 2, 3, 4], &[]).observed)
+}
+
+/// What is logged, and whether the leader starts a comparison.
+fn decide(moved: &Move, observed: &Observed) -> (Advance, bool) {
+    let owners = [1, 2, 3].map(member);
+    let (staying, down) = (&owners[..2], &BTreeSet::new());
+    let standing = Standing { owners: &owners, staying, down, grace_over: false, now_ms: 0 };
+    (
+        next_advance(moved, observed, &standing),
+        verification_wanted(moved, observed, &owners, staying),
+    )
+}
+
+#[test]
+fn the_gate_records_the_generation_of_the_old_replica_only_if_it_was_compared() {
+    for (compared, recorded) in [(vec![1, 2, 3, 4], Some(30)), (vec![1, 2, 4], None)] {
+        let (mut moved, mut observed) = catching_up(None);
+        let replicas = compared.iter().copied().map(ReplicaId).collect();
+        let generations = compared.iter().map(|id| (ReplicaId(*id), 10 * id)).collect();
+        observed.verification =
+            Some(Verification::Agreed { index: LogIndex(10), digest: 1, replicas, generations });
+        moved.advance(&decide(&moved, &observed).0, 0).unwrap();
+        assert_eq!(moved.gate_of_old_replica().map(|it| it.generation), recorded);
+        moved.begin_anew(0);
+        assert_eq!(moved.gate_of_old_replica(), None);
+    }
+}
+
+#[test]
+fn only_a_caught_up_replica_of_the_same_generation_passes_without_a_comparison() {
+    let earlier = Some(EarlierGate { gate: GATE, generation: 7 });
+    // The record, the reported generation and index, a mismatch; then: passes, is queried, is compared.
+    for (record, reported, is_mismatch_known, expected) in [
+        (earlier, Some((7, 10)), false, (true, false, false)),
+        (earlier, None, false, (false, true, false)),
+        (earlier, Some((7, 9)), false, (false, true, false)),
+        (earlier, Some((8, 10)), false, (false, false, true)),
+        (earlier, Some((7, 10)), true, (false, false, true)),
+        (None, Some((7, 10)), false, (false, false, true)),
+    ] {
+        let (moved, mut observed) = catching_up(record);
+        observed.is_mismatch_known = is_mismatch_known;
+        observed.installations.extend(reported.map(|(generation, applied)| Installation {
+            replica: ReplicaId(4),
+            generation,
+            applied: LogIndex(applied),
+        }));
+        let (advance, is_compared) = decide(&moved, &observed);
+        let is_queried = installation_wanted(&moved, &observed).is_some();
+        let passes = advance.transition == Some(Transition::Verified);
+        assert_eq!((passes, is_queried, is_compared), expected, "{record:?} {reported:?}");
+        assert_eq!(advance.gate, passes.then_some(GATE));
+    }
+}
+
+#[test]
+fn a_mismatch_that_is_found_before_publication_takes_back_a_reused_gate() {
+    let (moved, mut observed) = catching_up(Some(EarlierGate { gate: GATE, generation: 7 }));
+    let moved = Move { stage: Stage::Running(Step::Verified), gate: Some(GATE), ..moved };
+    assert_eq!(decide(&moved, &observed).0.transition, None);
+    observed.is_mismatch_known = true;
+    assert_eq!(decide(&moved, &observed).0.transition, Some(Transition::FellBehind));
+}
+
+#[test]
+fn a_mismatch_after_the_swap_leaves_no_gate_to_reuse() {
+    let (stage, moved) = (Stage::Running(Step::Serving), catching_up(None).0);
+    let mut moved = Move { stage, gate: Some(GATE), lose_generation: Some(7), ..moved };
+    let mismatch = Obstacle::Mismatch { node: member(3).node, range: Default::default() };
+    moved.advance(&Advance::to(Transition::Block(mismatch)), 0).unwrap();
+    assert_eq!(moved.gate_of_old_replica(), None);
+}
