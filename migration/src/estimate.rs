@@ -20,6 +20,10 @@ const VERIFY_SPEEDUP: f64 = 1.8;
 const VERIFY_RATE_BESIDE_THROTTLE: f64 = 100.0 * 1024.0;
 /// Verifications finish in bursts, so a rate needs this long to settle.
 const GUESS_MS: f64 = 4_000.0;
+/// Verification speeds up after it begins: the pacer raises its rate, and nodes read partitions in different orders. So
+/// early measurements are raised by this share, which falls to zero within this time.
+const RAMP_SPEEDUP: f64 = 0.7;
+const RAMP_MS: f64 = 30_000.0;
 /// From the last verification until the ring is published.
 const PUBLICATION_MS: f64 = 400.0;
 
@@ -126,7 +130,9 @@ impl Meter {
         self.at_ms = now_ms;
         if before.is_published != work.is_published {
             // Verification has the nodes to itself now. Its earlier rate counts only until there is a new one.
-            self.verify = Rate::guess(self.verify.per_ms());
+            // A rollback has no sizes, and may have compared nothing so far.
+            let has_sizes = work.move_size > MOVE_OVERHEAD_BYTES;
+            self.verify = Rate::guess(self.verify.per_ms().filter(|_| has_sizes));
             return;
         }
         let stages = [
@@ -208,7 +214,10 @@ impl Rate {
             (self.bytes > 0.0 && self.ms > 0.0).then(|| self.bytes / (self.ms + overdue_ms));
         let weight = (self.total_ms / GUESS_MS).min(1.0);
         match (measured, self.guess) {
-            (Some(measured), Some(guess)) => Some(weight * measured + (1.0 - weight) * guess),
+            (Some(measured), Some(guess)) => {
+                let speedup = 1.0 + RAMP_SPEEDUP * (1.0 - self.total_ms / RAMP_MS).max(0.0);
+                Some(weight * measured * speedup + (1.0 - weight) * guess)
+            }
             (measured, guess) => measured.or(guess),
         }
     }

@@ -1,9 +1,9 @@
 //! The time left, against a plan whose real end is known.
 
-use placement::PartitionId;
+use placement::{Epoch, PartitionId};
 
 use super::bench::{member, plan_of};
-use crate::{Meter, Move, Plan, Stage, Step};
+use crate::{Meter, Move, Phase, Plan, Stage, Step};
 
 const MIB: u64 = 1 << 20;
 const TICK_MS: u64 = 100;
@@ -119,4 +119,17 @@ fn a_paused_plan_has_no_time_left_and_the_pause_does_not_lower_its_rate() {
     assert_eq!(meter.estimate(500_000).left_ms, None);
     assert_eq!(meter.observe(&states[100], UNTHROTTLED, 900_000).estimate(900_000), before);
     assert!((55 * MIB..65 * MIB).contains(&before.bytes_per_second), "{before:?}");
+}
+
+#[test]
+fn a_rollback_that_compared_nothing_has_no_estimate_for_the_verification_afterwards() {
+    let at = |step| {
+        let moved = Move::back_to(PartitionId::new(0), member(4), Some(member(3)), 0);
+        plan_of(vec![Move { stage: Stage::Running(step), ..moved }])
+    };
+    let meter = Meter::new(&at(Step::CatchingUp), UNTHROTTLED, 0);
+    let meter = meter.observe(&at(Step::Verified), UNTHROTTLED, 200);
+    let published =
+        Plan { phase: Phase::Published { epoch: Epoch::new(2), at_ms: 300 }, ..at(Step::Serving) };
+    assert_eq!(meter.observe(&published, UNTHROTTLED, 300).estimate(400).left_ms, None);
 }
