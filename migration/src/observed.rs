@@ -124,6 +124,17 @@ pub enum Verification {
     },
 }
 
+impl Verification {
+    /// Whether the result depends on this replica's data, and so ends when that is replaced.
+    #[must_use]
+    pub fn is_about(&self, replica: ReplicaId) -> bool {
+        match self {
+            Self::Agreed { replicas, .. } => replicas.contains(&replica),
+            Self::Differs { member, .. } => member.replica == replica,
+        }
+    }
+}
+
 impl Observed {
     /// Whether the configuration is joint.
     #[must_use]

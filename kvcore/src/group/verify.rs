@@ -117,8 +117,7 @@ impl Verifier {
     /// A replica gives up its data and asks for a copy of another's: what was found of it is over, and a comparison
     /// that it is part of gets no answer.
     pub fn data_given_up(&mut self, replica: ReplicaId) {
-        let was_found = |last: &mut Verification| matches!(last, Verification::Differs { member, .. } if member.replica == replica);
-        self.last.take_if(was_found);
+        self.last.take_if(|last| last.is_about(replica));
         let is_part = |asked: &mut Asked| asked.replicas.iter().any(|it| it.replica == replica);
         self.asked.take_if(is_part);
         self.installations.remove(&replica);
@@ -506,5 +505,16 @@ mod tests {
         let day = Duration::from_secs(24 * 3600);
         assert!((0..20).any(|overdue| patience(first, overdue) > day));
         assert!(patience(first, u32::MAX) > day);
+    }
+
+    #[test]
+    fn an_agreement_does_not_outlast_the_data_that_was_compared() {
+        let (index, replicas) = (LogIndex(7), vec![ReplicaId(1), ReplicaId(2)]);
+        let agreed = Verification::Agreed { index, digest: 1, replicas, generations: Vec::new() };
+        let mut verifier = Verifier { last: Some(agreed), ..Verifier::default() };
+        verifier.data_given_up(ReplicaId(3));
+        assert!(verifier.last().is_some());
+        verifier.data_given_up(ReplicaId(2));
+        assert_eq!(verifier.last(), None);
     }
 }

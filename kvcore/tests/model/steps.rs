@@ -291,11 +291,12 @@ fn copy(state: &mut Successor<'_>, place: usize, is_wrong: bool) -> bool {
 }
 
 /// A replica that is replaced after it has passed a gate is found only after the swap, in every kind of plan. So this
-/// happens only while no plan is moving.
+/// happens only while no plan is moving, and not to an owner.
 fn reinstall(state: &mut Successor<'_>, place: usize) -> bool {
     let may = is_old_learner(state, place)
         && state.group.leader.is_some()
-        && !state.cluster.plans.iter().any(Plan::is_moving);
+        && !state.cluster.plans.iter().any(Plan::is_moving)
+        && state.cluster.replicas_of(PARTITION).iter().all(|it| it.node != node_at(place));
     if may {
         state.left.wrong_copies -= 1;
         install(state, place, true);
@@ -320,11 +321,11 @@ fn is_old_learner(state: &State, place: usize) -> bool {
 
 fn install(state: &mut Successor<'_>, place: usize, is_wrong: bool) {
     state.group.catch_up(place);
-    if let Some(replica) = &mut state.group.replicas[place] {
-        (replica.is_wrong, replica.generation) = (is_wrong, replica.generation + 1);
-    }
+    let Some(replica) = &mut state.group.replicas[place] else { return };
+    (replica.is_wrong, replica.generation) = (is_wrong, replica.generation + 1);
+    let id = replica.id;
     if let Some(leader) = &mut state.group.leader {
-        leader.verification.take_if(|it| !is_wrong && matches!(it, Verification::Differs { .. }));
+        leader.verification.take_if(|it| it.is_about(id));
     }
 }
 
