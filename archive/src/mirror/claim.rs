@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use backup::{Content, Item};
 use bytes::Bytes;
-use kvapi::{Client, ErrorKind, GetOptions, Precondition, ProblemCode, PutOptions};
+use kvapi::{Client, ClientError, ErrorKind, GetOptions, Precondition, ProblemCode, PutOptions};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -122,7 +122,8 @@ impl Claim {
         let (client, name) = (to.client().clone(), to.name.clone());
         let mut claim =
             Self { client, name, marker, version: 0, saved_at: Instant::now(), unsaved: None };
-        claim.put(precondition).await?;
+        // Nothing reports progress yet, so waiting through an outage would look like a hang.
+        claim.put_once(precondition).await.map_err(|error| claim.explain(error))?;
         Ok(claim)
     }
 
@@ -216,16 +217,9 @@ impl Claim {
 
     /// Writes the key, and waits through an outage of the cluster.
     async fn put(&mut self, precondition: Precondition) -> Result<(), Error> {
-        let options = PutOptions { precondition, ..PutOptions::default() };
         let mut may_be_applied = false;
         loop {
-            let error = match self.client.put(KEY.as_bytes(), self.value(), &options).await {
-                Ok(response) => {
-                    self.version = response.version.unwrap_or_default();
-                    return Ok(());
-                }
-                Err(error) => error,
-            };
+            let Err(error) = self.put_once(precondition).await else { return Ok(()) };
             let error = match error.problem().map(|problem| problem.code) {
                 Some(ProblemCode::PreconditionFailed) if may_be_applied => {
                     match found(&self.client).await {
@@ -237,8 +231,7 @@ impl Claim {
                         Err(error) => error,
                     }
                 }
-                Some(ProblemCode::PreconditionFailed) => self.taken(),
-                _ => error.into(),
+                _ => self.explain(error),
             };
             match error.kind {
                 ErrorKind::OutcomeUnknown => may_be_applied = true,
@@ -246,6 +239,20 @@ impl Claim {
                 _ => return Err(error),
             }
             sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn put_once(&mut self, precondition: Precondition) -> Result<(), ClientError> {
+        let options = PutOptions { precondition, ..PutOptions::default() };
+        let response = self.client.put(KEY.as_bytes(), self.value(), &options).await?;
+        self.version = response.version.unwrap_or_default();
+        Ok(())
+    }
+
+    fn explain(&self, error: ClientError) -> Error {
+        match error.problem().map(|problem| problem.code) {
+            Some(ProblemCode::PreconditionFailed) => self.taken(),
+            _ => error.into(),
         }
     }
 }

@@ -110,6 +110,20 @@ async fn a_mirror_reports_its_lag_while_its_destination_hangs_and_then_continues
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mirror_does_not_start_if_its_destination_takes_no_writes() -> anyhow::Result<()> {
+    let arguments = ["--disk-reserve-bytes", "1000000GiB"].map(str::to_owned).to_vec();
+    let full = ClusterOptions { arguments, ..nodes(1) };
+    let (source, target) = tokio::try_join!(Cluster::start(nodes(1)), Cluster::start(full))?;
+    let [from, to] = [&source, &target].map(|cluster| cluster.addresses().join(","));
+    let kvctl = find_program("kvctl", "KVCTL")?;
+    let mirror = Background::start(&kvctl, &["--timeout", "2s", "mirror", &from, &to])?;
+    let error = mirror.wait_stderr("kvctl: ").await?;
+    ensure!(error.contains("507 disk-full"), "{error}");
+    target.finish()?;
+    source.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watchers_and_mirrors_report_that_all_nodes_are_dead() -> anyhow::Result<()> {
     let (source, target) = tokio::try_join!(Cluster::start(nodes(1)), Cluster::start(nodes(1)))?;
     let [from, to] = [&source, &target].map(|cluster| cluster.addresses().join(","));
