@@ -6,6 +6,7 @@ use rocksdb::{FlushOptions, Range};
 
 use super::database::Database;
 use super::keys::{self, Family, KeyRange};
+use super::wal;
 
 /// Gauges that are properties of one column family, by RocksDB's name and ours.
 const OF_A_FAMILY: [(&str, &str); 4] = [
@@ -65,23 +66,34 @@ impl Database {
         Family::ALL.into_iter().map(|family| self.memtable_bytes(family)).sum()
     }
 
-    /// Writes out what memory holds if that is more than `unflushed_max` bytes: the files of the write-ahead log
-    /// go with it. Where the disk has no room for that, it stays where it is: RocksDB would take no more writes.
-    pub fn free_log_files(&self, unflushed_max: u64, available: u64) {
-        if self.unflushed_bytes() > unflushed_max && available >= FLUSH_BYTES_MIN {
+    /// Flushes if the memtables or the WAL exceed `bytes_max`, which frees the WAL. Does nothing if too little space is
+    /// `available`, because RocksDB takes no more writes after a failed flush.
+    pub fn free_log_files(&self, bytes_max: u64, available: u64) {
+        if available >= FLUSH_BYTES_MIN && self.is_flush_due(bytes_max) {
             self.flush(&Family::ALL);
         }
     }
 
-    /// Starts to flush more than `unflushed_max` bytes, unless a flush is in progress. Returns immediately.
-    pub fn flush_early(&self, unflushed_max: u64) {
+    /// Starts a flush if the memtables or the WAL exceed `bytes_max`, unless one is in progress. Does not wait for it.
+    pub fn flush_early(&self, bytes_max: u64) {
+        if bytes_max >= self.settings().wal_bytes_max {
+            // RocksDB's own limit comes first.
+            return;
+        }
         let is_flushing = |family| self.property(family, "rocksdb.num-immutable-mem-table") > 0;
-        if self.unflushed_bytes() <= unflushed_max || Family::ALL.into_iter().any(is_flushing) {
+        if Family::ALL.into_iter().any(is_flushing) || !self.is_flush_due(bytes_max) {
             return;
         }
         let mut options = FlushOptions::default();
         options.set_wait(false);
         self.flush_with(&Family::ALL, &options);
+    }
+
+    /// The WAL can be far larger than the memtables: one unflushed row of `meta` keeps all later WAL files, however often
+    /// the other column families are flushed.
+    fn is_flush_due(&self, bytes_max: u64) -> bool {
+        self.unflushed_bytes() > bytes_max
+            || wal::bytes(&self.inner.directory.store()).is_ok_and(|bytes| bytes > bytes_max)
     }
 
     /// Flushes the memtables of column families and waits for that.
@@ -139,5 +151,31 @@ impl Database {
             .chain([BACKGROUND_ERRORS])
             .filter(|property| !answered(property))
             .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::support::{Fixture, record, varied_bytes};
+
+    #[test]
+    fn a_large_wal_is_freed_although_the_memtables_are_almost_empty() {
+        const BYTES_MAX: u64 = 4 << 20;
+        let flushes: [fn(&Database); 2] =
+            [|it| it.flush_early(BYTES_MAX), |it| it.free_log_files(BYTES_MAX, u64::MAX)];
+        for flush in flushes {
+            let mut fixture = Fixture::with_replica(1);
+            let database = fixture.database.clone();
+            for seed in 0..5 {
+                fixture.put(1, b"key", record(1, &varied_bytes(seed, 1 << 20)));
+                database.flush(&[Family::Data]);
+            }
+            let meta_entries =
+                || database.property(Family::Meta, "rocksdb.num-entries-active-mem-table");
+            assert!(database.unflushed_bytes() < BYTES_MAX && meta_entries() > 0);
+            flush(&database);
+            assert_eq!(meta_entries(), 0, "`meta` still keeps the WAL");
+        }
     }
 }

@@ -177,6 +177,13 @@ fn require_marked(store: &Path, synced: Position) -> Result<(), WalError> {
     if offset < synced.offset { Err(WalError::Damage(WalDamage { file, offset })) } else { Ok(()) }
 }
 
+/// The size of all log files. Lists the store's directory.
+pub(super) fn bytes(store: &Path) -> io::Result<u64> {
+    // RocksDB may delete a file meanwhile.
+    let size = |(_, path): (u64, PathBuf)| fs::metadata(path).map_or(0, |file| file.len());
+    Ok(logs(store)?.into_iter().map(size).sum())
+}
+
 /// The log file with this number.
 pub(super) fn path(store: &Path, log: u64) -> PathBuf {
     store.join(format!("{log:06}.log"))

@@ -88,10 +88,10 @@ impl DiskHeadroom {
         (self.spare_bytes / SPARE_ONE_IN).max(self.reserve_bytes / RESERVE_ONE_IN)
     }
 
-    /// Whether the memtables should be flushed early, to free the WAL before writes reach the reserve.
+    /// The size of the WAL at which the memtables are flushed early, to free it before writes reach the reserve.
     #[must_use]
-    pub fn is_scarce(self) -> bool {
-        self.spare_bytes <= self.reserve_bytes / 2
+    pub fn wal_budget(self) -> u64 {
+        self.log_budget()
     }
 
     /// The pressure that lets compactions keep up with heavy writes in this space.

@@ -58,8 +58,8 @@ pub(super) async fn watch_disk(
             }
             if room != DiskRoom::Enough {
                 database.free_log_files(disk.reserve() / 8, disk.space()?.available);
-            } else if headroom.is_scarce() {
-                database.flush_early(disk.reserve() / 8);
+            } else {
+                database.flush_early(headroom.wal_budget());
             }
             Ok::<_, std::io::Error>((room, headroom))
         };
