@@ -3,6 +3,7 @@
 from .aio import AsyncClient
 from .batch import Append, Check, Delete, Get, Incr, Operation, Put, Result, Touch
 from .client import Client
+from .conditions import ABSENT, EXISTS, UNCONDITIONAL, Condition
 from .errors import (
     AccessError,
     BatchError,
@@ -13,18 +14,23 @@ from .errors import (
     RefusedError,
     RingkvError,
     UnavailableError,
+    UnconditionalWriteWarning,
 )
 from .values import Event, Value
 
 __version__ = "0.3.0"
 
 __all__ = [
+    "ABSENT",
+    "EXISTS",
+    "UNCONDITIONAL",
     "AccessError",
     "Append",
     "AsyncClient",
     "BatchError",
     "Check",
     "Client",
+    "Condition",
     "ConditionFailedError",
     "Delete",
     "Event",
@@ -40,5 +46,6 @@ __all__ = [
     "RingkvError",
     "Touch",
     "UnavailableError",
+    "UnconditionalWriteWarning",
     "Value",
 ]

@@ -11,10 +11,12 @@ from typing import Literal, Self
 
 from ._core.batches import batch
 from ._core.call import Nodes, call
+from ._core.keys import write
 from ._core.leases import Lease
-from ._core.requests import Listed, Listing, key_request, value_in_answer
+from ._core.requests import IfVersion, Listed, Listing, key_request, value_in_answer
 from ._core.watching import Watcher
 from ._core.wire import Answer
+from ._explicit_none import warn_on_none
 from ._settings import Settings
 from ._transport import AsyncTransport, now
 from .batch import Append, Data, Delete, Get, Incr, Key, Operation, Put, Result, Touch, Ttl
@@ -44,47 +46,74 @@ class AsyncClient:
         """Returns a key's latest acknowledged value, or `None` if the key does not exist."""
         return value_in_answer(await self._execute(Get(key), timeout))
 
+    @warn_on_none
     async def put(
         self,
         key: Key,
         value: Data,
         *,
         ttl: Ttl | Literal["keep"] | None = None,
-        if_version: int | None = None,
+        if_version: int | Sequence[int] | None = None,
         if_absent: bool = False,
         content_type: str | None = None,
         timeout: float | None = None,
     ) -> int:
         """Stores a value, and returns its version."""
-        operation = Put(
-            key,
-            value,
-            ttl=ttl,
-            if_version=if_version,
-            if_absent=if_absent,
-            content_type=content_type,
-        )
-        return (await self._execute(operation, timeout)).version
+        operation = Put(key, value, ttl=ttl, if_absent=if_absent, content_type=content_type)
+        return (await self._write(operation, if_version, timeout)).version
 
+    @warn_on_none
     async def delete(
-        self, key: Key, *, if_version: int | None = None, timeout: float | None = None
+        self,
+        key: Key,
+        *,
+        if_version: int | Sequence[int] | None = None,
+        timeout: float | None = None,
     ) -> None:
         """Deletes a key. Succeeds even if the key does not exist."""
-        await self._execute(Delete(key, if_version=if_version), timeout)
+        await self._write(Delete(key), if_version, timeout)
 
+    @warn_on_none
     async def incr(
-        self, key: Key, by: int = 1, *, ttl: Ttl | None = None, timeout: float | None = None
+        self,
+        key: Key,
+        by: int = 1,
+        *,
+        ttl: Ttl | None = None,
+        if_version: int | Sequence[int] | None = None,
+        if_absent: bool = False,
+        timeout: float | None = None,
     ) -> int:
         """Adds to a counter and returns its new value. A missing key counts as 0."""
-        return int((await self._execute(Incr(key, by, ttl=ttl), timeout)).body)
+        operation = Incr(key, by, ttl=ttl, if_absent=if_absent)
+        return int((await self._write(operation, if_version, timeout)).body)
 
-    async def append(self, key: Key, value: Data, *, timeout: float | None = None) -> int:
+    @warn_on_none
+    async def append(
+        self,
+        key: Key,
+        value: Data,
+        *,
+        if_version: int | Sequence[int] | None = None,
+        if_absent: bool = False,
+        content_type: str | None = None,
+        timeout: float | None = None,
+    ) -> int:
         """Appends to a value and returns the new version. A missing key counts as empty."""
-        return (await self._execute(Append(key, value), timeout)).version
+        operation = Append(key, value, if_absent=if_absent, content_type=content_type)
+        return (await self._write(operation, if_version, timeout)).version
 
-    async def touch(self, key: Key, ttl: Ttl | None, *, timeout: float | None = None) -> bool:
+    @warn_on_none
+    async def touch(
+        self,
+        key: Key,
+        ttl: Ttl | None,
+        *,
+        if_version: int | Sequence[int] | None = None,
+        timeout: float | None = None,
+    ) -> bool:
         """Changes a key's expiry, and returns whether the key exists."""
-        return (await self._execute(Touch(key, ttl), timeout)).status != 404
+        return (await self._write(Touch(key, ttl), if_version, timeout)).status != 404
 
     async def batch(
         self,
@@ -152,6 +181,13 @@ class AsyncClient:
         request = key_request(operation)
         async with self._transport.places:
             return await self._transport.run(call(self._nodes, request, timeout))
+
+    async def _write(
+        self, operation: Operation, if_version: IfVersion, timeout: float | None
+    ) -> Answer:
+        timeout = self._timeout if timeout is None else timeout
+        async with self._transport.places:
+            return await self._transport.run(write(self._nodes, operation, if_version, timeout))
 
     async def _list(self, listing: Listing | None, timeout: float | None) -> AsyncIterator[Listed]:
         timeout = self._timeout if timeout is None else timeout

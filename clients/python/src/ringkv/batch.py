@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Literal, TypeAlias
 
+from ._explicit_none import warn_on_none_field
+from .conditions import UNCONDITIONAL, Condition
 from .values import Value
 
 Key: TypeAlias = str | bytes
@@ -14,6 +16,11 @@ Data: TypeAlias = str | bytes
 """A value. Text is encoded as UTF-8."""
 Ttl: TypeAlias = float | timedelta
 """A time to live, in seconds unless it is a `timedelta`: from a millisecond to ten years."""
+IfExpiresAt: TypeAlias = datetime | Literal[Condition.UNCONDITIONAL] | None
+"""With a version in `if_version`: the `expires_at` that the key must also have. `None` requires no expiry.
+
+Use it to detect a `touch`, which does not change the version.
+"""
 
 
 @dataclass(frozen=True)
@@ -23,6 +30,7 @@ class Operation:
     key: Key
 
 
+@warn_on_none_field
 @dataclass(frozen=True)
 class Put(Operation):
     """Stores a value, as `Client.put` does. The result has the `version`."""
@@ -32,6 +40,7 @@ class Put(Operation):
     ttl: Ttl | Literal["keep"] | None = None
     if_version: int | None = None
     if_absent: bool = False
+    if_expires_at: IfExpiresAt = UNCONDITIONAL
     content_type: str | None = None
 
 
@@ -40,14 +49,17 @@ class Get(Operation):
     """Reads a key. The result has the `value`, which is `None` if the key does not exist."""
 
 
+@warn_on_none_field
 @dataclass(frozen=True)
 class Delete(Operation):
     """Deletes a key, as `Client.delete` does."""
 
     _: KW_ONLY
     if_version: int | None = None
+    if_expires_at: IfExpiresAt = UNCONDITIONAL
 
 
+@warn_on_none_field
 @dataclass(frozen=True)
 class Incr(Operation):
     """Adds to a counter, as `Client.incr` does. The result has the new `number`."""
@@ -55,15 +67,25 @@ class Incr(Operation):
     by: int = 1
     _: KW_ONLY
     ttl: Ttl | None = None
+    if_version: int | None = None
+    if_absent: bool = False
+    if_expires_at: IfExpiresAt = UNCONDITIONAL
 
 
+@warn_on_none_field
 @dataclass(frozen=True)
 class Append(Operation):
     """Appends to a value, as `Client.append` does. The result has the `version`."""
 
     value: Data
+    _: KW_ONLY
+    if_version: int | None = None
+    if_absent: bool = False
+    if_expires_at: IfExpiresAt = UNCONDITIONAL
+    content_type: str | None = None
 
 
+@warn_on_none_field
 @dataclass(frozen=True)
 class Touch(Operation):
     """Changes a key's expiry, as `Client.touch` does. The result has a `version` if the key exists."""
@@ -71,15 +93,18 @@ class Touch(Operation):
     ttl: Ttl | None
     _: KW_ONLY
     if_version: int | None = None
+    if_expires_at: IfExpiresAt = UNCONDITIONAL
 
 
+@warn_on_none_field
 @dataclass(frozen=True)
 class Check(Operation):
-    """Makes an atomic batch depend on a key that it does not write. Set one of the two conditions."""
+    """Makes an atomic batch depend on a key that it does not write. Set `if_version` or `if_absent`."""
 
     _: KW_ONLY
     if_version: int | None = None
     if_absent: bool = False
+    if_expires_at: IfExpiresAt = UNCONDITIONAL
 
 
 @dataclass(frozen=True)

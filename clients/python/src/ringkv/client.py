@@ -12,10 +12,12 @@ from uuid import uuid4
 
 from ._core.batches import batch
 from ._core.call import Nodes, call
+from ._core.keys import write
 from ._core.leases import Lease
-from ._core.requests import Listed, Listing, key_request, value_in_answer
+from ._core.requests import IfVersion, Listed, Listing, key_request, value_in_answer
 from ._core.watching import Watcher
 from ._core.wire import Answer
+from ._explicit_none import warn_on_none
 from ._settings import Settings
 from ._transport import Transport, now
 from .batch import Append, Data, Delete, Get, Incr, Key, Operation, Put, Result, Touch, Ttl
@@ -63,13 +65,14 @@ class Client:
         """Returns a key's latest acknowledged value, or `None` if the key does not exist."""
         return value_in_answer(self._execute(Get(key), timeout))
 
+    @warn_on_none
     def put(
         self,
         key: Key,
         value: Data,
         *,
         ttl: Ttl | Literal["keep"] | None = None,
-        if_version: int | None = None,
+        if_version: int | Sequence[int] | None = None,
         if_absent: bool = False,
         content_type: str | None = None,
         timeout: float | None = None,
@@ -81,7 +84,8 @@ class Client:
             value: The value, up to 1 MiB unless the nodes are configured with a higher limit.
             ttl: Time to live, in seconds or as a `timedelta`. `"keep"` preserves the current expiry.
                 If `None`, the value does not expire.
-            if_version: Write only if the key has this version.
+            if_version: Write only if the key has this version, or one of up to 16 listed versions. `ABSENT` and
+                `EXISTS` require a missing or an existing key. An explicit `None` is unconditional, and warns.
             if_absent: Write only if the key does not exist.
             content_type: Media type to store with the value.
             timeout: Timeout of this call in seconds.
@@ -89,28 +93,34 @@ class Client:
         Raises:
             ConditionFailedError: If the condition is not met. The exception has the current version.
         """
-        operation = Put(
-            key,
-            value,
-            ttl=ttl,
-            if_version=if_version,
-            if_absent=if_absent,
-            content_type=content_type,
-        )
-        return self._execute(operation, timeout).version
+        operation = Put(key, value, ttl=ttl, if_absent=if_absent, content_type=content_type)
+        return self._write(operation, if_version, timeout).version
 
+    @warn_on_none
     def delete(
-        self, key: Key, *, if_version: int | None = None, timeout: float | None = None
+        self,
+        key: Key,
+        *,
+        if_version: int | Sequence[int] | None = None,
+        timeout: float | None = None,
     ) -> None:
         """Deletes a key. Succeeds even if the key does not exist.
 
         Raises:
-            ConditionFailedError: If the key does not have the version `if_version`.
+            ConditionFailedError: If `if_version`, as in `put`, is not met.
         """
-        self._execute(Delete(key, if_version=if_version), timeout)
+        self._write(Delete(key), if_version, timeout)
 
+    @warn_on_none
     def incr(
-        self, key: Key, by: int = 1, *, ttl: Ttl | None = None, timeout: float | None = None
+        self,
+        key: Key,
+        by: int = 1,
+        *,
+        ttl: Ttl | None = None,
+        if_version: int | Sequence[int] | None = None,
+        if_absent: bool = False,
+        timeout: float | None = None,
     ) -> int:
         """Adds to a counter and returns its new value. A missing key counts as 0.
 
@@ -118,24 +128,53 @@ class Client:
             key: The key.
             by: The amount to add; may be negative.
             ttl: Time to live, applied only if the key does not exist yet. Use it to count events in a fixed window.
+            if_version: As in `put`.
+            if_absent: As in `put`.
             timeout: Timeout of this call in seconds.
 
         Raises:
+            ConditionFailedError: If the condition is not met.
             RefusedError: If the value is not an integer, or the result would overflow 64 bits.
         """
-        return int(self._execute(Incr(key, by, ttl=ttl), timeout).body)
+        operation = Incr(key, by, ttl=ttl, if_absent=if_absent)
+        return int(self._write(operation, if_version, timeout).body)
 
-    def append(self, key: Key, value: Data, *, timeout: float | None = None) -> int:
-        """Appends to a value and returns the new version. A missing key counts as empty."""
-        return self._execute(Append(key, value), timeout).version
+    @warn_on_none
+    def append(
+        self,
+        key: Key,
+        value: Data,
+        *,
+        if_version: int | Sequence[int] | None = None,
+        if_absent: bool = False,
+        content_type: str | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Appends to a value and returns the new version. A missing key counts as empty.
 
-    def touch(self, key: Key, ttl: Ttl | None, *, timeout: float | None = None) -> bool:
+        The conditions are those of `put`. `content_type` applies only if the key does not exist yet.
+        """
+        operation = Append(key, value, if_absent=if_absent, content_type=content_type)
+        return self._write(operation, if_version, timeout).version
+
+    @warn_on_none
+    def touch(
+        self,
+        key: Key,
+        ttl: Ttl | None,
+        *,
+        if_version: int | Sequence[int] | None = None,
+        timeout: float | None = None,
+    ) -> bool:
         """Sets a key to expire `ttl` from now, or never if `ttl` is `None`.
 
         Returns:
             Whether the key exists.
+
+        Raises:
+            ConditionFailedError: If `if_version`, as in `put`, is not met.
         """
-        return self._execute(Touch(key, ttl), timeout).status != 404
+        return self._write(Touch(key, ttl), if_version, timeout).status != 404
 
     def batch(
         self,
@@ -150,6 +189,7 @@ class Client:
             operations: `Put`, `Get`, `Delete`, `Incr`, `Append` and `Touch`, and in an atomic batch also
                 `Check`. Operations on the same key are executed in order.
             atomic: Apply all or none. The keys must share a tag: the part in braces, as in `{shop}/order/1`.
+                Without `atomic`, other clients can see part of a batch, and its reads are not a snapshot.
             timeout: Timeout of the whole batch in seconds.
 
         Raises:
@@ -232,6 +272,10 @@ class Client:
     def _execute(self, operation: Operation, timeout: float | None) -> Answer:
         timeout = self._timeout if timeout is None else timeout
         return self._transport.run(call(self._nodes, key_request(operation), timeout))
+
+    def _write(self, operation: Operation, if_version: IfVersion, timeout: float | None) -> Answer:
+        timeout = self._timeout if timeout is None else timeout
+        return self._transport.run(write(self._nodes, operation, if_version, timeout))
 
     def _list(self, listing: Listing | None, timeout: float | None) -> Iterator[Listed]:
         timeout = self._timeout if timeout is None else timeout

@@ -69,3 +69,7 @@ class LockTakenError(RingkvError):
 
 class LockLostError(RingkvError):
     """The lock expired or was deleted while in use. Another client may have held it in the meantime."""
+
+
+class UnconditionalWriteWarning(UserWarning):
+    """`if_version=None` was passed explicitly. The write is unconditional: `None` does not mean "absent"."""

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from ..batch import Get, Operation, Result
+from ..batch import Delete, Get, Operation, Result
+from ..conditions import ABSENT
 from ..errors import BatchError, OutcomeUnknownError, RingkvError
 from .call import PAUSE_SECONDS_MAX, Attempts, Nodes, call, refusal
 from .effects import Sleep, Steps
@@ -24,7 +25,10 @@ def batch(
     """
     if not operations:
         return []
-    document = {"ops": [document_of(operation) for operation in operations], "atomic": atomic}
+    document = {
+        "ops": [document_of(operation, atomic) for operation in operations],
+        "atomic": atomic,
+    }
     json_type = {"Content-Type": "application/json"}
     request = write_request("POST", BATCH, json_type, json.dumps(document).encode())
     if all(isinstance(operation, Get) for operation in operations):
@@ -70,7 +74,11 @@ def batch(
 def read_result(operation: Operation, told: dict[str, Any]) -> Result | Problem:
     """What a node says of one operation. That a key is absent is no problem."""
     if "problem" in told and told["status"] != 404:
-        return Problem.of(told["problem"])
+        problem = Problem.of(told["problem"])
+        # See `IMPOSSIBLE_VERSION`.
+        is_absent = problem.code == "precondition-failed" and problem.version is None
+        if not (is_absent and isinstance(operation, Delete) and operation.if_version is ABSENT):
+            return problem
     if isinstance(operation, Get):
         value = value_in_document(told)
         return Result(version=value.version if value else None, value=value)

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any
+from typing import Any, TypeAlias
 from urllib.parse import urlencode
 from uuid import uuid4
 
-from ..batch import Append, Key, Operation, Put, Touch, Ttl
+from ..batch import Append, Check, Delete, IfExpiresAt, Key, Operation, Put, Touch, Ttl
+from ..conditions import ABSENT, EXISTS, UNCONDITIONAL, Condition
 from ..values import Value
 from .wire import Answer, Request, as_bytes, as_key, bytes_in, key_target, to_base64
 
@@ -18,13 +19,53 @@ from .wire import Answer, Request, as_bytes, as_key, bytes_in, key_target, to_ba
 PAGE_KEYS = 1000
 BATCH = "/v1/batch"
 
+# The API has no "delete if absent", so the client requires a version that no key reaches. That condition always fails,
+# and the failure shows whether the key exists.
+IMPOSSIBLE_VERSION = 2**64 - 1
+UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+MILLISECOND = timedelta(milliseconds=1)
 
-def parameters(operation: Operation) -> dict[str, Any]:
-    """What an operation says beside key and value, under the names of the API."""
-    version = getattr(operation, "if_version", None)
-    is_for_absent = getattr(operation, "if_absent", False)
-    if version is not None and is_for_absent:
-        raise ValueError("if_version and if_absent are mutually exclusive")
+IfVersion: TypeAlias = int | Sequence[int] | None
+
+
+def conditions(operation: Operation, if_version: IfVersion) -> dict[str, Any]:
+    """An operation's conditions as API fields. `if_version` overrides the operation's field."""
+    version = getattr(operation, "if_version", None) if if_version is None else if_version
+    if version is UNCONDITIONAL:
+        version = None
+    if getattr(operation, "if_absent", False):
+        if version is not None and version is not ABSENT:
+            raise ValueError("if_version and if_absent are mutually exclusive")
+        version = ABSENT
+    fields: dict[str, Any] = {}
+    if version is ABSENT and isinstance(operation, Delete):
+        fields["if_match"] = IMPOSSIBLE_VERSION
+    elif version is ABSENT:
+        fields["if_none_match"] = "*"
+    elif version is not None:
+        fields["if_match"] = "*" if version is EXISTS else version
+    expires_at: IfExpiresAt = getattr(operation, "if_expires_at", UNCONDITIONAL)
+    if expires_at is not UNCONDITIONAL:
+        if version is None or isinstance(version, Condition):
+            raise ValueError("if_expires_at requires a version in if_version")
+        fields["if_expires_at_ms"] = 0 if expires_at is None else unix_ms(expires_at)
+    return fields
+
+
+def entity_tags(versions: int | str | Sequence[int]) -> str:
+    """The `If-Match` header for one version, a list of versions, or `*`."""
+    if versions == "*":
+        return "*"
+    listed = (
+        [versions] if isinstance(versions, str) or not isinstance(versions, Sequence) else versions
+    )
+    if not listed or any(it is None or isinstance(it, Condition) for it in listed):
+        raise ValueError(f"invalid if_version {versions!r}: expected one or more version numbers")
+    return ", ".join(f'"{version}"' for version in listed)
+
+
+def parameters(operation: Operation, if_version: IfVersion = None) -> dict[str, Any]:
+    """An operation's API fields, except its key and value."""
     content_type = getattr(operation, "content_type", None)
     if content_type is not None and not (content_type.isascii() and content_type.isprintable()):
         raise ValueError(f"{content_type!r} is not a valid media type")
@@ -33,11 +74,10 @@ def parameters(operation: Operation) -> dict[str, Any]:
     chosen = {
         "by": getattr(operation, "by", None),
         "content_type": content_type and content_type.strip(),
-        "if_match": version,
-        "if_none_match": "*" if is_for_absent else None,
         "ttl": ttl_text(ttl) if has_ttl else None,
     }
-    return {name: value for name, value in chosen.items() if value is not None}
+    given = {name: value for name, value in chosen.items() if value is not None}
+    return given | conditions(operation, if_version)
 
 
 def ttl_text(ttl: Ttl | str | None) -> str:
@@ -62,15 +102,15 @@ def name_of(operation: Operation) -> str:
     return type(operation).__name__.lower()
 
 
-def key_request(operation: Operation) -> Request:
+def key_request(operation: Operation, if_version: IfVersion = None) -> Request:
     """The request for one operation."""
-    name, given = name_of(operation), parameters(operation)
+    name, given = name_of(operation), parameters(operation, if_version)
     method = {"put": "PUT", "get": "GET", "delete": "DELETE"}.get(name, "POST")
     query = {"op": name} if method == "POST" else {}
     query |= {other: given[other] for other in ("by", "ttl") if other in given}
     headers = {}
     if "if_match" in given:
-        headers["If-Match"] = f'"{given["if_match"]}"'
+        headers["If-Match"] = entity_tags(given["if_match"])
     if "if_none_match" in given:
         headers["If-None-Match"] = "*"
     if "content_type" in given:
@@ -89,8 +129,11 @@ def write_request(method: str, target: str, headers: Mapping[str, str], body: by
     return Request(method, target, headers, body, is_write=True, is_wide=target == BATCH)
 
 
-def document_of(operation: Operation) -> dict[str, Any]:
+def document_of(operation: Operation, atomic: bool) -> dict[str, Any]:
     """The operation as a part of a batch."""
+    if atomic and isinstance(operation, Delete) and operation.if_version is ABSENT:
+        # A condition that always fails would abort the batch.
+        operation = Check(operation.key, if_absent=True, if_expires_at=operation.if_expires_at)
     document = {"op": name_of(operation), "key_b64": to_base64(as_key(operation.key))}
     if isinstance(operation, Put | Append):
         document["value_b64"] = to_base64(value_of(operation))
@@ -126,7 +169,17 @@ def value_in_document(document: Mapping[str, Any]) -> Value | None:
 
 def moment(unix_milliseconds: int) -> datetime:
     """A point in time as the API gives it."""
-    return datetime.fromtimestamp(unix_milliseconds / 1000, UTC)
+    return UNIX_EPOCH + unix_milliseconds * MILLISECOND
+
+
+def unix_ms(time: datetime) -> int:
+    """The inverse of `moment`."""
+    if not isinstance(time, datetime):
+        raise TypeError(f"expected a datetime, not {type(time).__name__}")
+    if time.utcoffset() is None:
+        raise ValueError(f"the time {time} has no time zone: set tzinfo, for example to UTC")
+    # The API reserves 0, and any earlier time is equally past.
+    return max(1, (time - UNIX_EPOCH) // MILLISECOND)
 
 
 @dataclass(frozen=True)
