@@ -11,6 +11,7 @@ from typing import Literal, Self
 
 from ._core.batches import batch
 from ._core.call import Nodes, call
+from ._core.idempotency import Idempotency
 from ._core.keys import write
 from ._core.leases import Lease
 from ._core.requests import IfVersion, Listed, Listing, key_request, value_in_answer
@@ -56,11 +57,14 @@ class AsyncClient:
         if_version: int | Sequence[int] | None = None,
         if_absent: bool = False,
         content_type: str | None = None,
+        idempotency_key: str | None = None,
+        idempotency_window: float | None = None,
         timeout: float | None = None,
     ) -> int:
         """Stores a value, and returns its version."""
         operation = Put(key, value, ttl=ttl, if_absent=if_absent, content_type=content_type)
-        return (await self._write(operation, if_version, timeout)).version
+        idempotency = Idempotency.of(idempotency_key, idempotency_window)
+        return (await self._write(operation, if_version, idempotency, timeout)).version
 
     @warn_on_none
     async def delete(
@@ -68,10 +72,13 @@ class AsyncClient:
         key: Key,
         *,
         if_version: int | Sequence[int] | None = None,
+        idempotency_key: str | None = None,
+        idempotency_window: float | None = None,
         timeout: float | None = None,
     ) -> None:
         """Deletes a key. Succeeds even if the key does not exist."""
-        await self._write(Delete(key), if_version, timeout)
+        idempotency = Idempotency.of(idempotency_key, idempotency_window)
+        await self._write(Delete(key), if_version, idempotency, timeout)
 
     @warn_on_none
     async def incr(
@@ -82,11 +89,14 @@ class AsyncClient:
         ttl: Ttl | None = None,
         if_version: int | Sequence[int] | None = None,
         if_absent: bool = False,
+        idempotency_key: str | None = None,
+        idempotency_window: float | None = None,
         timeout: float | None = None,
     ) -> int:
         """Adds to a counter and returns its new value. A missing key counts as 0."""
         operation = Incr(key, by, ttl=ttl, if_absent=if_absent)
-        return int((await self._write(operation, if_version, timeout)).body)
+        idempotency = Idempotency.of(idempotency_key, idempotency_window)
+        return int((await self._write(operation, if_version, idempotency, timeout)).body)
 
     @warn_on_none
     async def append(
@@ -97,11 +107,14 @@ class AsyncClient:
         if_version: int | Sequence[int] | None = None,
         if_absent: bool = False,
         content_type: str | None = None,
+        idempotency_key: str | None = None,
+        idempotency_window: float | None = None,
         timeout: float | None = None,
     ) -> int:
         """Appends to a value and returns the new version. A missing key counts as empty."""
         operation = Append(key, value, if_absent=if_absent, content_type=content_type)
-        return (await self._write(operation, if_version, timeout)).version
+        idempotency = Idempotency.of(idempotency_key, idempotency_window)
+        return (await self._write(operation, if_version, idempotency, timeout)).version
 
     @warn_on_none
     async def touch(
@@ -110,21 +123,29 @@ class AsyncClient:
         ttl: Ttl | None,
         *,
         if_version: int | Sequence[int] | None = None,
+        idempotency_key: str | None = None,
+        idempotency_window: float | None = None,
         timeout: float | None = None,
     ) -> bool:
         """Changes a key's expiry, and returns whether the key exists."""
-        return (await self._write(Touch(key, ttl), if_version, timeout)).status != 404
+        idempotency = Idempotency.of(idempotency_key, idempotency_window)
+        return (await self._write(Touch(key, ttl), if_version, idempotency, timeout)).status != 404
 
     async def batch(
         self,
         operations: Sequence[Operation],
         *,
         atomic: bool = False,
+        idempotency_key: str | None = None,
+        idempotency_window: float | None = None,
         timeout: float | None = None,
     ) -> list[Result]:
         """Executes up to 1000 operations in one request, and returns their results in the same order."""
         timeout = self._timeout if timeout is None else timeout
-        return await self._transport.run(batch(self._nodes, operations, atomic, timeout))
+        idempotency = Idempotency.of(idempotency_key, idempotency_window)
+        return await self._transport.run(
+            batch(self._nodes, operations, atomic, timeout, idempotency)
+        )
 
     async def scan(
         self,
@@ -183,11 +204,17 @@ class AsyncClient:
             return await self._transport.run(call(self._nodes, request, timeout))
 
     async def _write(
-        self, operation: Operation, if_version: IfVersion, timeout: float | None
+        self,
+        operation: Operation,
+        if_version: IfVersion,
+        idempotency: Idempotency,
+        timeout: float | None,
     ) -> Answer:
         timeout = self._timeout if timeout is None else timeout
         async with self._transport.places:
-            return await self._transport.run(write(self._nodes, operation, if_version, timeout))
+            return await self._transport.run(
+                write(self._nodes, operation, if_version, idempotency, timeout)
+            )
 
     async def _list(self, listing: Listing | None, timeout: float | None) -> AsyncIterator[Listed]:
         timeout = self._timeout if timeout is None else timeout

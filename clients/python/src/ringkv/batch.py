@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, field
 from datetime import datetime, timedelta
 from typing import Literal, TypeAlias
 
@@ -117,3 +117,5 @@ class Result:
     """For `Get`: the value that was read."""
     number: int | None = None
     """For `Incr`: the new counter value."""
+    replayed: bool = field(default=False, compare=False)
+    """Whether an earlier attempt with the same idempotency key applied the write. That can be a retry of this call."""

@@ -12,6 +12,7 @@ from uuid import uuid4
 
 from ._core.batches import batch
 from ._core.call import Nodes, call
+from ._core.idempotency import Idempotency
 from ._core.keys import write
 from ._core.leases import Lease
 from ._core.requests import IfVersion, Listed, Listing, key_request, value_in_answer
@@ -75,6 +76,8 @@ class Client:
         if_version: int | Sequence[int] | None = None,
         if_absent: bool = False,
         content_type: str | None = None,
+        idempotency_key: str | None = None,
+        idempotency_window: float | None = None,
         timeout: float | None = None,
     ) -> int:
         """Stores a value, and returns its version.
@@ -88,13 +91,18 @@ class Client:
                 `EXISTS` require a missing or an existing key. An explicit `None` is unconditional, and warns.
             if_absent: Write only if the key does not exist.
             content_type: Media type to store with the value.
+            idempotency_key: Identifies the write, in 1 to 64 visible ASCII characters. A repeated call with the same
+                key, from any process, returns the first result and is not applied again. By default it is generated.
+            idempotency_window: Seconds for which the cluster keeps the idempotency key, up to one day. The default is
+                600 for your own key, and 60 for a generated key.
             timeout: Timeout of this call in seconds.
 
         Raises:
             ConditionFailedError: If the condition is not met. The exception has the current version.
         """
         operation = Put(key, value, ttl=ttl, if_absent=if_absent, content_type=content_type)
-        return self._write(operation, if_version, timeout).version
+        idempotency = Idempotency.of(idempotency_key, idempotency_window)
+        return self._write(operation, if_version, idempotency, timeout).version
 
     @warn_on_none
     def delete(
@@ -102,6 +110,8 @@ class Client:
         key: Key,
         *,
         if_version: int | Sequence[int] | None = None,
+        idempotency_key: str | None = None,
+        idempotency_window: float | None = None,
         timeout: float | None = None,
     ) -> None:
         """Deletes a key. Succeeds even if the key does not exist.
@@ -109,7 +119,8 @@ class Client:
         Raises:
             ConditionFailedError: If `if_version`, as in `put`, is not met.
         """
-        self._write(Delete(key), if_version, timeout)
+        idempotency = Idempotency.of(idempotency_key, idempotency_window)
+        self._write(Delete(key), if_version, idempotency, timeout)
 
     @warn_on_none
     def incr(
@@ -120,6 +131,8 @@ class Client:
         ttl: Ttl | None = None,
         if_version: int | Sequence[int] | None = None,
         if_absent: bool = False,
+        idempotency_key: str | None = None,
+        idempotency_window: float | None = None,
         timeout: float | None = None,
     ) -> int:
         """Adds to a counter and returns its new value. A missing key counts as 0.
@@ -130,6 +143,8 @@ class Client:
             ttl: Time to live, applied only if the key does not exist yet. Use it to count events in a fixed window.
             if_version: As in `put`.
             if_absent: As in `put`.
+            idempotency_key: As in `put`.
+            idempotency_window: As in `put`.
             timeout: Timeout of this call in seconds.
 
         Raises:
@@ -137,7 +152,8 @@ class Client:
             RefusedError: If the value is not an integer, or the result would overflow 64 bits.
         """
         operation = Incr(key, by, ttl=ttl, if_absent=if_absent)
-        return int(self._write(operation, if_version, timeout).body)
+        idempotency = Idempotency.of(idempotency_key, idempotency_window)
+        return int(self._write(operation, if_version, idempotency, timeout).body)
 
     @warn_on_none
     def append(
@@ -148,6 +164,8 @@ class Client:
         if_version: int | Sequence[int] | None = None,
         if_absent: bool = False,
         content_type: str | None = None,
+        idempotency_key: str | None = None,
+        idempotency_window: float | None = None,
         timeout: float | None = None,
     ) -> int:
         """Appends to a value and returns the new version. A missing key counts as empty.
@@ -155,7 +173,8 @@ class Client:
         The conditions are those of `put`. `content_type` applies only if the key does not exist yet.
         """
         operation = Append(key, value, if_absent=if_absent, content_type=content_type)
-        return self._write(operation, if_version, timeout).version
+        idempotency = Idempotency.of(idempotency_key, idempotency_window)
+        return self._write(operation, if_version, idempotency, timeout).version
 
     @warn_on_none
     def touch(
@@ -164,6 +183,8 @@ class Client:
         ttl: Ttl | None,
         *,
         if_version: int | Sequence[int] | None = None,
+        idempotency_key: str | None = None,
+        idempotency_window: float | None = None,
         timeout: float | None = None,
     ) -> bool:
         """Sets a key to expire `ttl` from now, or never if `ttl` is `None`.
@@ -174,13 +195,16 @@ class Client:
         Raises:
             ConditionFailedError: If `if_version`, as in `put`, is not met.
         """
-        return self._write(Touch(key, ttl), if_version, timeout).status != 404
+        idempotency = Idempotency.of(idempotency_key, idempotency_window)
+        return self._write(Touch(key, ttl), if_version, idempotency, timeout).status != 404
 
     def batch(
         self,
         operations: Sequence[Operation],
         *,
         atomic: bool = False,
+        idempotency_key: str | None = None,
+        idempotency_window: float | None = None,
         timeout: float | None = None,
     ) -> list[Result]:
         """Executes up to 1000 operations in one request, and returns their results in the same order.
@@ -190,6 +214,8 @@ class Client:
                 `Check`. Operations on the same key are executed in order.
             atomic: Apply all or none. The keys must share a tag: the part in braces, as in `{shop}/order/1`.
                 Without `atomic`, other clients can see part of a batch, and its reads are not a snapshot.
+            idempotency_key: As in `put`. A retry must have the same operations in the same order.
+            idempotency_window: As in `put`.
             timeout: Timeout of the whole batch in seconds.
 
         Raises:
@@ -197,7 +223,8 @@ class Client:
             ConditionFailedError: If a condition of an atomic batch is not met. Nothing was written.
         """
         timeout = self._timeout if timeout is None else timeout
-        return self._transport.run(batch(self._nodes, operations, atomic, timeout))
+        idempotency = Idempotency.of(idempotency_key, idempotency_window)
+        return self._transport.run(batch(self._nodes, operations, atomic, timeout, idempotency))
 
     def scan(
         self,
@@ -273,9 +300,15 @@ class Client:
         timeout = self._timeout if timeout is None else timeout
         return self._transport.run(call(self._nodes, key_request(operation), timeout))
 
-    def _write(self, operation: Operation, if_version: IfVersion, timeout: float | None) -> Answer:
+    def _write(
+        self,
+        operation: Operation,
+        if_version: IfVersion,
+        idempotency: Idempotency,
+        timeout: float | None,
+    ) -> Answer:
         timeout = self._timeout if timeout is None else timeout
-        return self._transport.run(write(self._nodes, operation, if_version, timeout))
+        return self._transport.run(write(self._nodes, operation, if_version, idempotency, timeout))
 
     def _list(self, listing: Listing | None, timeout: float | None) -> Iterator[Listed]:
         timeout = self._timeout if timeout is None else timeout

@@ -38,12 +38,23 @@ class ConditionFailedError(RingkvError):
 class OutcomeUnknownError(RingkvError):
     """The write may have been applied, or may still be applied shortly.
 
-    The client retried until `timeout` expired. Read the key before you write it again.
+    The client retried until `timeout` expired. Repeat the call with `idempotency_key`, or read the key before you
+    write it again.
     """
+
+    def __init__(
+        self, message: str, *, code: str | None = None, idempotency_key: str | None = None
+    ) -> None:
+        super().__init__(message, code=code)
+        self.idempotency_key = idempotency_key
+        """The write's idempotency key. If the client generated it, it expires 60 seconds after the first attempt."""
 
 
 class UnavailableError(RingkvError):
-    """The cluster did not serve the request in time. A write was not applied and is safe to retry."""
+    """The cluster did not serve the request in time. A write was not applied and is safe to retry.
+
+    This covers only the current call. An earlier call with the same `idempotency_key` may have been applied.
+    """
 
 
 class AccessError(RingkvError):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any
 
 from ..batch import Delete, Get, Operation, Result
@@ -12,12 +11,17 @@ from ..conditions import ABSENT
 from ..errors import BatchError, OutcomeUnknownError, RingkvError
 from .call import PAUSE_SECONDS_MAX, Attempts, Nodes, call, refusal
 from .effects import Sleep, Steps
-from .requests import BATCH, document_of, value_in_document, write_request
-from .wire import Problem
+from .idempotency import Idempotency
+from .requests import document_of, value_in_document
+from .wire import Problem, Request
 
 
 def batch(
-    nodes: Nodes, operations: Sequence[Operation], atomic: bool, timeout: float
+    nodes: Nodes,
+    operations: Sequence[Operation],
+    atomic: bool,
+    timeout: float,
+    idempotency: Idempotency | None = None,
 ) -> Steps[list[Result]]:
     """Executes operations, and repeats the batch until it is known what became of each.
 
@@ -30,12 +34,13 @@ def batch(
         "atomic": atomic,
     }
     json_type = {"Content-Type": "application/json"}
-    request = write_request("POST", BATCH, json_type, json.dumps(document).encode())
-    if all(isinstance(operation, Get) for operation in operations):
-        request = replace(request, is_write=False)
+    is_read = all(isinstance(operation, Get) for operation in operations)
+    idempotency = None if is_read else idempotency or Idempotency.of()
+    body = json.dumps(document).encode()
+    request = Request("POST", "/v1/batch", json_type, body, idempotency, is_wide=True)
     ends_at = nodes.clock() + timeout
     open_ones = {
-        place: Attempts(is_write=not isinstance(operation, Get))
+        place: Attempts(None if isinstance(operation, Get) else idempotency)
         for place, operation in enumerate(operations)
     }
     results: dict[int, Result | RingkvError] = {}
@@ -83,7 +88,7 @@ def read_result(operation: Operation, told: dict[str, Any]) -> Result | Problem:
         value = value_in_document(told)
         return Result(version=value.version if value else None, value=value)
     number = int(told["value"]) if "value" in told else None
-    return Result(version=told.get("version"), number=number)
+    return Result(version=told.get("version"), number=number, replayed=told.get("replayed", False))
 
 
 def all_results(results: Sequence[Result | RingkvError]) -> list[Result]:

@@ -8,7 +8,6 @@
 
 from __future__ import annotations
 
-import math
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -22,6 +21,7 @@ from ..errors import (
     UnavailableError,
 )
 from .effects import Send, Sleep, Steps
+from .idempotency import Idempotency
 from .wire import Answer, Failure, Problem, Request
 
 # Time for one attempt, and for each MiB that is sent. Then another node is asked.
@@ -33,8 +33,6 @@ PAUSE_SECONDS_MAX = 0.25
 # With less time left, or a fifth of the call, nothing is sent again: an answer that came too late would make "unknown"
 # of a write that surely had no effect.
 LAST_SECONDS = 0.5
-# Time for which the cluster recognises a write that is sent again, unless calls may take longer than half of it.
-WINDOW_SECONDS = 60
 # Refusals that every node would repeat for now.
 ALIKE_ELSEWHERE = {"rate-limited", "overloaded"}
 # Refusals that are decided where a write is executed: they also speak for earlier attempts under the same name.
@@ -71,9 +69,15 @@ class Nodes:
 class Attempts:
     """What is known of a call that has not succeeded yet."""
 
-    is_write: bool
+    idempotency: Idempotency | None
+    """Set for writes only."""
     may_have_taken_effect: bool = False
     last: Problem | None = None
+
+    @property
+    def is_write(self) -> bool:
+        """Whether an attempt can change data."""
+        return self.idempotency is not None
 
     def note(self, problem: Problem) -> None:
         """Remembers how an attempt failed. What a node said outweighs that others were silent."""
@@ -85,15 +89,21 @@ class Attempts:
     def error(self) -> RingkvError:
         """What to report of the last attempt, and of those before it."""
         assert self.last is not None, "a call ends without an attempt that failed"
-        if self.may_have_taken_effect and self.last.code not in DECIDED:
-            return unknown(self.last)
+        if self.idempotency and self.may_have_taken_effect and self.last.code not in DECIDED:
+            return unknown(self.last, self.idempotency)
         return refusal(self.last)
 
 
-def unknown(problem: Problem) -> OutcomeUnknownError:
+def unknown(problem: Problem, idempotency: Idempotency) -> OutcomeUnknownError:
     """The error for a write that may have taken effect."""
     advice = "the write may have been applied, so read the key before you write it again"
-    return OutcomeUnknownError(f"{problem.detail}: {advice}", code=problem.code)
+    key = idempotency.key if idempotency.is_public else None
+    if key:
+        advice += f", or retry with idempotency_key={key!r}"
+        advice += f" within {idempotency.window} s of the first attempt"
+    return OutcomeUnknownError(
+        f"{problem.detail}: {advice}", code=problem.code, idempotency_key=key
+    )
 
 
 def refusal(problem: Problem) -> RingkvError:
@@ -119,7 +129,7 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
     attempt_seconds = ATTEMPT_SECONDS + len(request.body) * SECONDS_PER_BYTE
     if request.is_wide:
         attempt_seconds = max(attempt_seconds, timeout / 2)
-    attempts, failed, pause = Attempts(request.is_write), set[str](), PAUSE_SECONDS
+    attempts, failed, pause = Attempts(request.idempotency), set[str](), PAUSE_SECONDS
     while True:
         node = nodes.choose(failed)
         left = max(ends_at - nodes.clock(), 0.001)
@@ -153,7 +163,6 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
 def bound(request: Request, seconds: float, timeout: float) -> Request:
     """Says how long the client waits, so that the node can tell in time what is wrong, and how long it may repeat."""
     headers = {**request.headers, "KV-Timeout-Ms": str(max(1, int(seconds * 1000)))}
-    if request.is_write:
-        window = max(WINDOW_SECONDS, math.ceil(2 * timeout))
-        headers["KV-Idempotency-Window"] = str(window)
+    if request.idempotency:
+        headers |= request.idempotency.headers(timeout)
     return replace(request, headers=headers)

@@ -8,16 +8,15 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeAlias
 from urllib.parse import urlencode
-from uuid import uuid4
 
 from ..batch import Append, Check, Delete, IfExpiresAt, Key, Operation, Put, Touch, Ttl
 from ..conditions import ABSENT, EXISTS, UNCONDITIONAL, Condition
 from ..values import Value
+from .idempotency import Idempotency
 from .wire import Answer, Request, as_bytes, as_key, bytes_in, key_target, to_base64
 
 # The most that the API gives at a time.
 PAGE_KEYS = 1000
-BATCH = "/v1/batch"
 
 # The API has no "delete if absent", so the client requires a version that no key reaches. That condition always fails,
 # and the failure shows whether the key exists.
@@ -102,7 +101,9 @@ def name_of(operation: Operation) -> str:
     return type(operation).__name__.lower()
 
 
-def key_request(operation: Operation, if_version: IfVersion = None) -> Request:
+def key_request(
+    operation: Operation, if_version: IfVersion = None, idempotency: Idempotency | None = None
+) -> Request:
     """The request for one operation."""
     name, given = name_of(operation), parameters(operation, if_version)
     method = {"put": "PUT", "get": "GET", "delete": "DELETE"}.get(name, "POST")
@@ -120,13 +121,7 @@ def key_request(operation: Operation, if_version: IfVersion = None) -> Request:
         target += "?" + urlencode(query)
     if method == "GET":
         return Request(method, target)
-    return write_request(method, target, headers, value_of(operation))
-
-
-def write_request(method: str, target: str, headers: Mapping[str, str], body: bytes) -> Request:
-    """A request that takes effect once, however often it is sent."""
-    headers = {**headers, "Idempotency-Key": uuid4().hex}
-    return Request(method, target, headers, body, is_write=True, is_wide=target == BATCH)
+    return Request(method, target, headers, value_of(operation), idempotency or Idempotency())
 
 
 def document_of(operation: Operation, atomic: bool) -> dict[str, Any]:

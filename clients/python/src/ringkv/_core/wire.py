@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import quote
 
+from .idempotency import Idempotency
+
 KEY_BYTES_MAX = 4096
 # Longer ones travel as base64: many proxies stop at a request line of 8 KiB.
 PATH_KEY_MAX = 4096
@@ -19,13 +21,14 @@ FRAGILE = re.compile(rb"(^|/)\.\.?(/|$)|\x00")
 
 @dataclass(frozen=True)
 class Request:
-    """A request before it is bound to a node. A write carries a name, so that it can be sent again."""
+    """A request before it is bound to a node. A write has an idempotency key, so that it can be retried."""
 
     method: str
     target: str
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes = b""
-    is_write: bool = False
+    idempotency: Idempotency | None = None
+    """Set for writes only."""
     is_wide: bool = False
     """Whether many nodes take part in the answer, which then takes longer."""
 
