@@ -1,5 +1,6 @@
 """A client for ringkv, a distributed key-value store."""
 
+from ._core.updates import Change
 from .aio import AsyncClient
 from .batch import Append, Check, Delete, Get, Incr, Operation, Put, Result, Touch
 from .client import Client
@@ -28,6 +29,7 @@ __all__ = [
     "Append",
     "AsyncClient",
     "BatchError",
+    "Change",
     "Check",
     "Client",
     "Condition",

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import os
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from types import TracebackType
 from typing import Literal, Self
 
@@ -15,6 +16,7 @@ from ._core.idempotency import Idempotency
 from ._core.keys import write
 from ._core.leases import Lease
 from ._core.requests import IfVersion, Listed, Listing, key_request, value_in_answer
+from ._core.updates import Change, Update
 from ._core.watching import Watcher
 from ._core.wire import Answer
 from ._explicit_none import warn_on_none
@@ -130,6 +132,30 @@ class AsyncClient:
         """Changes a key's expiry, and returns whether the key exists."""
         idempotency = Idempotency.of(idempotency_key, idempotency_window)
         return (await self._write(Touch(key, ttl), if_version, idempotency, timeout)).status != 404
+
+    async def update(
+        self,
+        key: Key,
+        function: Callable[[Value | None], Change | Awaitable[Change]],
+        *,
+        ttl: Ttl | Literal["keep"] | None = "keep",
+        content_type: str | None = None,
+        timeout: float | None = None,
+    ) -> Value | None:
+        """Reads a key, calls `function`, and stores its result; see `Client.update`. `function` may be `async`."""
+        timeout = self._timeout if timeout is None else timeout
+        update, run = Update(self._nodes, key, ttl, content_type, timeout), self._transport.run
+        while True:
+            # The function runs without a slot, because it may call the client.
+            async with self._transport.places:
+                current = await run(update.read())
+            change = function(current)
+            if inspect.isawaitable(change):
+                change = await change
+            async with self._transport.places:
+                if await run(update.write(change)):
+                    return update.value
+            await run(update.back_off())
 
     async def batch(
         self,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import Literal, Self
 from uuid import uuid4
@@ -16,6 +16,7 @@ from ._core.idempotency import Idempotency
 from ._core.keys import write
 from ._core.leases import Lease
 from ._core.requests import IfVersion, Listed, Listing, key_request, value_in_answer
+from ._core.updates import Change, Update
 from ._core.watching import Watcher
 from ._core.wire import Answer
 from ._explicit_none import warn_on_none
@@ -197,6 +198,40 @@ class Client:
         """
         idempotency = Idempotency.of(idempotency_key, idempotency_window)
         return self._write(Touch(key, ttl), if_version, idempotency, timeout).status != 404
+
+    def update(
+        self,
+        key: Key,
+        function: Callable[[Value | None], Change],
+        *,
+        ttl: Ttl | Literal["keep"] | None = "keep",
+        content_type: str | None = None,
+        timeout: float | None = None,
+    ) -> Value | None:
+        """Reads a key, calls `function`, and stores its result. Starts again if the key has changed in between.
+
+        Args:
+            key: The key.
+            function: Takes the current value, or `None` if the key does not exist. Returns the new data, `ABSENT` to
+                delete the key, or its argument to write nothing. It can run several times, so avoid side effects. At
+                most one result is stored.
+            ttl: As in `put`, but by default the key keeps its expiry.
+            content_type: Media type to store. By default the key keeps its media type.
+            timeout: Seconds after which a conflict is no longer retried. The last read and the last write still get
+                up to 1.5 seconds each.
+
+        Returns:
+            The resulting value, or `None` if the key does not exist. After a new `ttl`, `expires_at` is an estimate.
+
+        Raises:
+            ConditionFailedError: If other writers came first until the timeout. Nothing was written.
+            OutcomeUnknownError: If the last result may have been stored. Calling again could apply the change twice.
+        """
+        timeout = self._timeout if timeout is None else timeout
+        update, run = Update(self._nodes, key, ttl, content_type, timeout), self._transport.run
+        while not run(update.write(function(run(update.read())))):
+            run(update.back_off())
+        return update.value
 
     def batch(
         self,

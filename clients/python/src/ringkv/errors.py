@@ -47,7 +47,10 @@ class OutcomeUnknownError(RingkvError):
     ) -> None:
         super().__init__(message, code=code)
         self.idempotency_key = idempotency_key
-        """The write's idempotency key. If the client generated it, it expires 60 seconds after the first attempt."""
+        """The write's idempotency key. If the client generated it, it expires 60 seconds after the first attempt.
+
+        It is `None` for `update` and locks, which take no idempotency key.
+        """
 
 
 class UnavailableError(RingkvError):

@@ -3,5 +3,6 @@
 A call is a generator. It yields effects (`effects.py`), gets back what came of each, and returns its result. Transports
 carry out the effects, blocking or not, and decide nothing. The only thing taken from outside is a clock.
 
-Reading order: `idempotency`, `wire`, `effects`, `call`, `requests`, then `keys`, `batches`, `watching` and `leases`.
+Reading order: `idempotency`, `wire`, `effects`, `call`, `requests`, then
+`keys`, `updates`, `batches`, `watching` and `leases`.
 """

@@ -22,7 +22,7 @@ class Idempotency:
     key: str = field(default_factory=lambda: uuid4().hex)
     window: int = GENERATED_WINDOW_SECONDS
     is_public: bool = False
-    """Whether the caller can repeat the write. That excludes the writes that a lock makes."""
+    """Whether the caller can repeat the write. That excludes the writes of locks and of `update`."""
 
     @classmethod
     def of(cls, key: str | None = None, window: float | None = None) -> Idempotency:
