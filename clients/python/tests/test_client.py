@@ -218,6 +218,8 @@ def test_a_secure_cluster_wants_a_token_over_verified_tls(tmp_path: Path) -> Non
             client.put("shop/1", "a chair")
             with pytest.raises(AccessError, match="allow"):
                 client.get("secret")
+            with pytest.raises(AccessError):
+                client.head("secret")
         with Client(cluster.endpoints, ca=ca) as client, pytest.raises(AccessError):
             client.get("secret")
         with (

@@ -80,6 +80,19 @@ def test_after_lost_changes_the_keys_that_exist_follow() -> None:
     assert tokens(network) == [b"t1", b"t5"]
 
 
+def test_events_report_rollbacks_and_unavailable_partitions() -> None:
+    lost = refused(410, "token-too-old", "not_applied", "no", token="t5", rolled_back=True)
+    lagging = event("progress", token="t6", behind=[2, 3], unavailable=[3])
+    read_only = event("read-only", key="", partition=2, version=9)
+    network = Network([lost, Answer(200, EPOCH, b'{"items": []}'), STREAM, lagging + read_only])
+    watch = watcher(network, "t1")
+    restart, last = (network.run(watch.next()) for _ in range(2))
+    assert restart is not None
+    assert last is not None
+    assert (restart.rolled_back, last.kind, last.partition) == (True, "read-only", 2)
+    assert (watch.behind, watch.unavailable) == ((2, 3), (3,))
+
+
 def test_a_watch_that_cannot_begin_fails_and_one_that_has_begun_waits() -> None:
     for reply, error in ((REFUSED, UnavailableError), (FORBIDDEN, AccessError)):
         network = Network([reply])

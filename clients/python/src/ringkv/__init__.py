@@ -17,7 +17,7 @@ from .errors import (
     UnavailableError,
     UnconditionalWriteWarning,
 )
-from .values import Event, Value
+from .values import Event, Metadata, Value
 
 __version__ = "0.3.0"
 
@@ -40,6 +40,7 @@ __all__ = [
     "Incr",
     "LockLostError",
     "LockTakenError",
+    "Metadata",
     "Operation",
     "OutcomeUnknownError",
     "Put",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import ssl
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -19,6 +20,7 @@ class Settings:
     endpoints: tuple[str, ...]
     tls: ssl.SSLContext | None = field(repr=False)
     token: str | None = field(repr=False)
+    cluster_id: str | None
 
     @classmethod
     def of(
@@ -27,8 +29,11 @@ class Settings:
         credentials: str | os.PathLike[str] | None,
         ca: str | os.PathLike[str] | None,
         token: str | None,
+        cluster_id: str | None,
     ) -> Settings:
         """Reads the credential files and validates the settings."""
+        if cluster_id is not None and not re.fullmatch(r"[0-9A-Fa-f-]+(\.[0-9]+)?", cluster_id):
+            raise ValueError(f"invalid cluster_id {cluster_id!r}: expected ID or ID.RECOVERIES")
         if credentials is not None:
             folder = Path(credentials)
             ca = folder / "ca.crt" if ca is None else ca
@@ -46,8 +51,8 @@ class Settings:
         if schemes == {"http"}:
             if ca is not None or token is not None:
                 raise ValueError("`token` and `ca` apply to https:// endpoints only")
-            return cls(nodes, None, None)
-        return cls(nodes, tls_context(ca), token_of(token))
+            return cls(nodes, None, None, cluster_id)
+        return cls(nodes, tls_context(ca), token_of(token), cluster_id)
 
 
 def endpoint_of(text: str, is_secure: bool) -> str:

@@ -227,10 +227,11 @@ class AsyncListening:
 def outgoing(settings: Settings, effect: Send | Listen) -> http.Request:
     """The request as it leaves. Its target is not normalised on the way."""
     request: Request = effect.request
-    headers = [("Host", effect.node.partition("://")[2]), *request.headers.items()]
+    pin = {"KV-Cluster": settings.cluster_id} if settings.cluster_id else {}
+    headers = [("Host", effect.node.partition("://")[2]), *{**request.headers, **pin}.items()]
     if settings.token:
         headers.append(("Authorization", f"Bearer {settings.token}"))
-    if request.method != "GET":
+    if request.method not in ("GET", "HEAD"):
         headers.append(("Content-Length", str(len(request.body))))
     timeout = dict.fromkeys(("connect", "write", "read"), effect.seconds)
     extensions = {"target": request.target.encode(), "timeout": timeout}

@@ -6,26 +6,27 @@ import asyncio
 import contextlib
 import inspect
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from types import TracebackType
 from typing import Literal, Self
 
 from ._core.batches import batch
 from ._core.call import Nodes, call
+from ._core.cluster import cluster_id
 from ._core.idempotency import Idempotency
-from ._core.keys import write
+from ._core.keys import get, head, read_request, write
 from ._core.leases import Lease
-from ._core.requests import IfVersion, Listed, Listing, key_request, value_in_answer
+from ._core.requests import IfVersion, Listed, Listing
 from ._core.updates import Change, Update
 from ._core.watching import Watcher
 from ._core.wire import Answer
 from ._explicit_none import warn_on_none
 from ._settings import Settings
 from ._transport import AsyncTransport, now
-from .batch import Append, Data, Delete, Get, Incr, Key, Operation, Put, Result, Touch, Ttl
+from .batch import Append, Data, Delete, Incr, Key, Operation, Put, Result, Touch, Ttl
 from .client import owner_name
 from .errors import LockLostError, RingkvError
-from .values import Event, Value
+from .values import Consistency, Event, Metadata, Value
 
 
 class AsyncClient:
@@ -39,15 +40,37 @@ class AsyncClient:
         ca: str | os.PathLike[str] | None = None,
         token: str | None = None,
         timeout: float = 5.0,
+        cluster_id: str | None = None,
     ) -> None:
-        settings = Settings.of(endpoints, credentials, ca, token)
+        settings = Settings.of(endpoints, credentials, ca, token, cluster_id)
         self._transport = AsyncTransport(settings)
         self._nodes = Nodes(settings.endpoints, now)
         self._timeout = timeout
 
-    async def get(self, key: Key, *, timeout: float | None = None) -> Value | None:
+    async def get(
+        self,
+        key: Key,
+        *,
+        consistency: Consistency = "linearizable",
+        if_version: int | Sequence[int] | None = None,
+        cached: Value | None = None,
+        timeout: float | None = None,
+    ) -> Value | None:
         """Returns a key's latest acknowledged value, or `None` if the key does not exist."""
-        return value_in_answer(await self._execute(Get(key), timeout))
+        timeout = self._timeout if timeout is None else timeout
+        request = read_request(key, consistency)
+        async with self._transport.places:
+            return await self._transport.run(get(self._nodes, request, if_version, cached, timeout))
+
+    async def head(
+        self, key: Key, *, consistency: Consistency = "linearizable", timeout: float | None = None
+    ) -> Metadata | None:
+        """Returns a key's metadata without transferring its value, or `None` if the key does not exist."""
+        timeout = self._timeout if timeout is None else timeout
+        async with self._transport.places:
+            return await self._transport.run(
+                head(self._nodes, read_request(key, consistency), timeout)
+            )
 
     @warn_on_none
     async def put(
@@ -179,10 +202,13 @@ class AsyncClient:
         *,
         after: Key | None = None,
         by_partition: bool = False,
+        skip_partitions: Iterable[int] = (),
         timeout: float | None = None,
     ) -> AsyncIterator[tuple[bytes, Value]]:
         """Lists keys and their values in key order."""
-        async for listed in self._list(Listing(prefix, after, False, by_partition), timeout):
+        async for listed in self._list(
+            Listing(prefix, after, False, by_partition, tuple(skip_partitions)), timeout
+        ):
             if listed.value is not None:
                 yield listed.key, listed.value
 
@@ -192,23 +218,36 @@ class AsyncClient:
         *,
         after: Key | None = None,
         by_partition: bool = False,
+        skip_partitions: Iterable[int] = (),
         timeout: float | None = None,
     ) -> AsyncIterator[bytes]:
         """Lists keys as `scan` does, without their values."""
-        async for listed in self._list(Listing(prefix, after, True, by_partition), timeout):
+        async for listed in self._list(
+            Listing(prefix, after, True, by_partition, tuple(skip_partitions)), timeout
+        ):
             yield listed.key
 
     def watch(
-        self, prefix: Key = "", *, values: bool = False, token: str | None = None
+        self,
+        prefix: Key = "",
+        *,
+        values: bool = False,
+        token: str | None = None,
+        all_events: bool = False,
     ) -> AsyncWatch:
         """Streams changes to keys, in order for each key, even when nodes fail or join."""
-        watcher = Watcher(self._nodes, prefix, values, self._timeout, token)
+        watcher = Watcher(self._nodes, prefix, values, self._timeout, token, all_events)
         return AsyncWatch(self._transport, watcher)
 
     def lock(self, key: Key, *, ttl: float = 30.0, wait: float | None = None) -> AsyncLock:
         """Returns a distributed lock for use in an `async with` statement."""
         lease = Lease(self._nodes, key, owner_name(), ttl, self._timeout)
         return AsyncLock(self._transport, lease, wait)
+
+    async def cluster_id(self, *, timeout: float | None = None) -> str:
+        """Returns the cluster's identity as `ID.RECOVERIES`, for the constructor's `cluster_id`."""
+        timeout = self._timeout if timeout is None else timeout
+        return await self._transport.run(cluster_id(self._nodes, timeout))
 
     async def close(self) -> None:
         """Closes the connections."""
@@ -222,12 +261,6 @@ class AsyncClient:
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({', '.join(self._nodes.addresses)})"
-
-    async def _execute(self, operation: Operation, timeout: float | None) -> Answer:
-        timeout = self._timeout if timeout is None else timeout
-        request = key_request(operation)
-        async with self._transport.places:
-            return await self._transport.run(call(self._nodes, request, timeout))
 
     async def _write(
         self,
@@ -277,6 +310,11 @@ class AsyncWatch:
     def behind(self) -> tuple[int, ...]:
         """The partitions whose recent events may be missing."""
         return self._watcher.behind
+
+    @property
+    def unavailable(self) -> tuple[int, ...]:
+        """The partitions in `behind` that have no reachable leader."""
+        return self._watcher.unavailable
 
     async def close(self) -> None:
         """Ends the watch."""

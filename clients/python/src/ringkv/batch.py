@@ -14,8 +14,8 @@ Key: TypeAlias = str | bytes
 """A key: 1 to 4096 bytes. Text is encoded as UTF-8."""
 Data: TypeAlias = str | bytes
 """A value. Text is encoded as UTF-8."""
-Ttl: TypeAlias = float | timedelta
-"""A time to live, in seconds unless it is a `timedelta`: from a millisecond to ten years."""
+Ttl: TypeAlias = float | timedelta | datetime
+"""A time to live in seconds or as a `timedelta` (a millisecond to ten years), or an aware `datetime` to expire at."""
 IfExpiresAt: TypeAlias = datetime | Literal[Condition.UNCONDITIONAL] | None
 """With a version in `if_version`: the `expires_at` that the key must also have. `None` requires no expiry.
 

@@ -5,26 +5,27 @@ from __future__ import annotations
 import os
 import socket
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import Literal, Self
 from uuid import uuid4
 
 from ._core.batches import batch
 from ._core.call import Nodes, call
+from ._core.cluster import cluster_id
 from ._core.idempotency import Idempotency
-from ._core.keys import write
+from ._core.keys import get, head, read_request, write
 from ._core.leases import Lease
-from ._core.requests import IfVersion, Listed, Listing, key_request, value_in_answer
+from ._core.requests import IfVersion, Listed, Listing
 from ._core.updates import Change, Update
 from ._core.watching import Watcher
 from ._core.wire import Answer
 from ._explicit_none import warn_on_none
 from ._settings import Settings
 from ._transport import Transport, now
-from .batch import Append, Data, Delete, Get, Incr, Key, Operation, Put, Result, Touch, Ttl
+from .batch import Append, Data, Delete, Incr, Key, Operation, Put, Result, Touch, Ttl
 from .errors import LockLostError
-from .values import Event, Value
+from .values import Consistency, Event, Metadata, Value
 
 
 class Client:
@@ -39,6 +40,8 @@ class Client:
             certificate that this machine trusts.
         token: An access token from `kvctl token create`. It is sent only over verified TLS.
         timeout: Default timeout of a call in seconds, including retries. Each call can override it.
+        cluster_id: The result of an earlier `cluster_id()`. Requests then raise `RefusedError` if they reach another
+            cluster, or this cluster after a recovery. Pass only the part before the dot to accept recoveries.
 
     Raises:
         ValueError: If the arguments are invalid or conflict.
@@ -57,15 +60,42 @@ class Client:
         ca: str | os.PathLike[str] | None = None,
         token: str | None = None,
         timeout: float = 5.0,
+        cluster_id: str | None = None,
     ) -> None:
-        settings = Settings.of(endpoints, credentials, ca, token)
+        settings = Settings.of(endpoints, credentials, ca, token, cluster_id)
         self._transport = Transport(settings)
         self._nodes = Nodes(settings.endpoints, now)
         self._timeout = timeout
 
-    def get(self, key: Key, *, timeout: float | None = None) -> Value | None:
-        """Returns a key's latest acknowledged value, or `None` if the key does not exist."""
-        return value_in_answer(self._execute(Get(key), timeout))
+    def get(
+        self,
+        key: Key,
+        *,
+        consistency: Consistency = "linearizable",
+        if_version: int | Sequence[int] | None = None,
+        cached: Value | None = None,
+        timeout: float | None = None,
+    ) -> Value | None:
+        """Returns a key's latest acknowledged value, or `None` if the key does not exist.
+
+        Args:
+            key: The key.
+            consistency: `"stale"` reads from any replica, even without a majority. `Value.staleness` bounds the age.
+            if_version: Raise `ConditionFailedError` if the key exists with another version.
+            cached: A value that you read from this key earlier. If its version is current, it is returned without
+                being transferred again. Its `expires_at` then misses any `touch` since.
+            timeout: Timeout of this call in seconds.
+        """
+        timeout = self._timeout if timeout is None else timeout
+        request = read_request(key, consistency)
+        return self._transport.run(get(self._nodes, request, if_version, cached, timeout))
+
+    def head(
+        self, key: Key, *, consistency: Consistency = "linearizable", timeout: float | None = None
+    ) -> Metadata | None:
+        """Returns a key's metadata without transferring its value, or `None` if the key does not exist."""
+        timeout = self._timeout if timeout is None else timeout
+        return self._transport.run(head(self._nodes, read_request(key, consistency), timeout))
 
     @warn_on_none
     def put(
@@ -86,8 +116,8 @@ class Client:
         Args:
             key: The key.
             value: The value, up to 1 MiB unless the nodes are configured with a higher limit.
-            ttl: Time to live, in seconds or as a `timedelta`. `"keep"` preserves the current expiry.
-                If `None`, the value does not expire.
+            ttl: Time to live, in seconds or as a `timedelta`, or an expiry time as a `datetime`. `"keep"`
+                preserves the current expiry. If `None`, the value does not expire.
             if_version: Write only if the key has this version, or one of up to 16 listed versions. `ABSENT` and
                 `EXISTS` require a missing or an existing key. An explicit `None` is unconditional, and warns.
             if_absent: Write only if the key does not exist.
@@ -221,7 +251,7 @@ class Client:
                 up to 1.5 seconds each.
 
         Returns:
-            The resulting value, or `None` if the key does not exist. After a new `ttl`, `expires_at` is an estimate.
+            The resulting value, or `None` for a missing key. After a relative `ttl`, `expires_at` is an estimate.
 
         Raises:
             ConditionFailedError: If other writers came first until the timeout. Nothing was written.
@@ -267,6 +297,7 @@ class Client:
         *,
         after: Key | None = None,
         by_partition: bool = False,
+        skip_partitions: Iterable[int] = (),
         timeout: float | None = None,
     ) -> Iterator[tuple[bytes, Value]]:
         """Lists keys and their values in key order.
@@ -278,9 +309,12 @@ class Client:
             prefix: Only keys with this prefix.
             after: Only keys after this key.
             by_partition: List one partition after another instead. This is much cheaper with many partitions.
+            skip_partitions: Partitions to leave out, so that the scan succeeds while they are unavailable.
             timeout: Timeout of each page in seconds.
         """
-        for listed in self._list(Listing(prefix, after, False, by_partition), timeout):
+        for listed in self._list(
+            Listing(prefix, after, False, by_partition, tuple(skip_partitions)), timeout
+        ):
             if listed.value is not None:
                 yield listed.key, listed.value
 
@@ -290,21 +324,32 @@ class Client:
         *,
         after: Key | None = None,
         by_partition: bool = False,
+        skip_partitions: Iterable[int] = (),
         timeout: float | None = None,
     ) -> Iterator[bytes]:
         """Lists keys as `scan` does, without their values."""
-        for listed in self._list(Listing(prefix, after, True, by_partition), timeout):
+        for listed in self._list(
+            Listing(prefix, after, True, by_partition, tuple(skip_partitions)), timeout
+        ):
             yield listed.key
 
-    def watch(self, prefix: Key = "", *, values: bool = False, token: str | None = None) -> Watch:
+    def watch(
+        self,
+        prefix: Key = "",
+        *,
+        values: bool = False,
+        token: str | None = None,
+        all_events: bool = False,
+    ) -> Watch:
         """Streams changes to keys, in order for each key, even when nodes fail or join.
 
         Args:
             prefix: Only keys with this prefix.
             values: Whether `put` events include the value.
             token: The resume `token` of an earlier watch to continue from. By default the watch starts now.
+            all_events: Whether to also yield `touch` and `read-only` events.
         """
-        watcher = Watcher(self._nodes, prefix, values, self._timeout, token)
+        watcher = Watcher(self._nodes, prefix, values, self._timeout, token, all_events)
         return Watch(self._transport, watcher)
 
     def lock(self, key: Key, *, ttl: float = 30.0, wait: float | None = None) -> Lock:
@@ -318,6 +363,11 @@ class Client:
         lease = Lease(self._nodes, key, owner_name(), ttl, self._timeout)
         return Lock(self._transport, lease, wait)
 
+    def cluster_id(self, *, timeout: float | None = None) -> str:
+        """Returns the cluster's identity as `ID.RECOVERIES`, for the constructor's `cluster_id`."""
+        timeout = self._timeout if timeout is None else timeout
+        return self._transport.run(cluster_id(self._nodes, timeout))
+
     def close(self) -> None:
         """Closes the connections."""
         self._transport.close()
@@ -330,10 +380,6 @@ class Client:
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({', '.join(self._nodes.addresses)})"
-
-    def _execute(self, operation: Operation, timeout: float | None) -> Answer:
-        timeout = self._timeout if timeout is None else timeout
-        return self._transport.run(call(self._nodes, key_request(operation), timeout))
 
     def _write(
         self,
@@ -387,6 +433,11 @@ class Watch:
     def behind(self) -> tuple[int, ...]:
         """The partitions whose recent events may be missing, as the node last reported them."""
         return self._watcher.behind
+
+    @property
+    def unavailable(self) -> tuple[int, ...]:
+        """The partitions in `behind` that have no reachable leader."""
+        return self._watcher.unavailable
 
     def close(self) -> None:
         """Ends the watch. Another thread may call this while the watch is waiting for an event."""

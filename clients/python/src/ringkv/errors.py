@@ -59,6 +59,13 @@ class UnavailableError(RingkvError):
     This covers only the current call. An earlier call with the same `idempotency_key` may have been applied.
     """
 
+    def __init__(
+        self, message: str, *, code: str | None = None, partition: int | None = None
+    ) -> None:
+        super().__init__(message, code=code)
+        self.partition = partition
+        """The unavailable partition, if a node named it. A scan can skip it with `skip_partitions`."""
+
 
 class AccessError(RingkvError):
     """The token is missing, invalid or expired, or does not permit the request. Nothing was written."""

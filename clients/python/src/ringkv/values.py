@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal
 
@@ -20,6 +20,8 @@ class Value:
     """The media type that was stored with the value."""
     expires_at: datetime | None = None
     """When the key expires, in UTC; `None` if it does not expire."""
+    staleness: float = field(default=0.0, compare=False)
+    """After a read with `consistency="stale"`: an upper bound on the value's age, in seconds."""
 
     @property
     def text(self) -> str:
@@ -31,7 +33,19 @@ class Value:
         return json.loads(self.data)
 
 
-EventKind = Literal["put", "delete", "expire", "restart", "have"]
+@dataclass(frozen=True)
+class Metadata:
+    """A value's attributes, as in `Value`, without its data."""
+
+    size: int
+    """The length of the value in bytes."""
+    version: int
+    content_type: str
+    expires_at: datetime | None
+
+
+Consistency = Literal["linearizable", "stale"]
+EventKind = Literal["put", "delete", "expire", "restart", "have", "touch", "read-only"]
 
 
 @dataclass(frozen=True)
@@ -43,10 +57,17 @@ class Event:
 
     After an interruption of many minutes, some changes may no longer be available. The watch then yields `restart`,
     which has no key, followed by a `have` for each existing key. Keys that are not listed no longer exist.
+
+    With `all_events=True`, `touch` reports a changed expiry, and `read-only`, which has no key, follows a partition's
+    last write when the cluster becomes read-only.
     """
     key: bytes
     """The key."""
     version: int
-    """The key's version after the change."""
+    """The key's version after the change. For `touch` and `read-only`, it only orders the partition's events."""
     value: bytes | None = None
     """With `values=True`, for `put` and `have`: the value. `None` if the key has been written again since."""
+    partition: int | None = field(default=None, compare=False)
+    """The partition of the change; `None` for `restart` and `have`."""
+    rolled_back: bool = field(default=False, compare=False)
+    """For `restart`: whether the cluster has lost writes, as after a restore from disk snapshots."""

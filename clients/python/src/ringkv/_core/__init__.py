@@ -4,5 +4,5 @@ A call is a generator. It yields effects (`effects.py`), gets back what came of 
 carry out the effects, blocking or not, and decide nothing. The only thing taken from outside is a clock.
 
 Reading order: `idempotency`, `wire`, `effects`, `call`, `requests`, then
-`keys`, `updates`, `batches`, `watching` and `leases`.
+`keys`, `updates`, `batches`, `cluster`, `watching` and `leases`.
 """

@@ -119,7 +119,9 @@ def refusal(problem: Problem) -> RingkvError:
         return AccessError(f"{detail}; `kvctl token ls` lists each token's permissions", code=code)
     if problem.outcome == "unknown" or problem.retry == "safe":
         hint = f"; see `{problem.hint}`" if problem.hint else ""
-        return UnavailableError(f"{detail}; try again later{hint}", code=code)
+        return UnavailableError(
+            f"{detail}; try again later{hint}", code=code, partition=problem.partition
+        )
     return RefusedError(f"{detail} ({code})", code=code)
 
 

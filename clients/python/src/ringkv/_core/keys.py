@@ -1,15 +1,56 @@
-"""Executes single-key writes."""
+"""Executes single-key reads and writes."""
 
 from __future__ import annotations
 
-from ..batch import Delete, Operation
-from ..conditions import ABSENT
+from dataclasses import replace
+from typing import get_args
+
+from ..batch import Delete, Key, Operation
+from ..conditions import ABSENT, UNCONDITIONAL, Condition
 from ..errors import ConditionFailedError
+from ..values import Consistency, Metadata, Value
 from .call import Nodes, call
 from .effects import Steps
 from .idempotency import Idempotency
-from .requests import IfVersion, key_request
-from .wire import Answer
+from .requests import IfVersion, entity_tags, key_request, value_in_answer
+from .wire import Answer, Request, as_key, key_target
+
+
+def get(
+    nodes: Nodes, request: Request, if_version: IfVersion, cached: Value | None, timeout: float
+) -> Steps[Value | None]:
+    """Reads a value with a `read_request`."""
+    headers = {}
+    if if_version is not None and if_version is not UNCONDITIONAL:
+        if isinstance(if_version, Condition):
+            raise ValueError(
+                f"get() does not take {if_version.name}: it returns None for a missing key"
+            )
+        headers["If-Match"] = entity_tags(if_version)
+    if cached:
+        headers["If-None-Match"] = entity_tags(cached.version)
+    answer = yield from call(nodes, replace(request, headers=headers), timeout)
+    if cached and answer.status == 304:
+        return replace(cached, staleness=answer.staleness)
+    return value_in_answer(answer)
+
+
+def head(nodes: Nodes, request: Request, timeout: float) -> Steps[Metadata | None]:
+    """Reads a value's metadata with a `read_request`."""
+    answer = yield from call(nodes, replace(request, method="HEAD"), timeout)
+    value = value_in_answer(answer)
+    if value is None:
+        return None
+    size = int(answer.headers["content-length"])
+    return Metadata(size, value.version, value.content_type, value.expires_at)
+
+
+def read_request(key: Key, consistency: Consistency) -> Request:
+    """The request for a read."""
+    if consistency not in get_args(Consistency):
+        raise ValueError(f"invalid consistency {consistency!r}: expected 'linearizable' or 'stale'")
+    query = "?consistency=stale" if consistency == "stale" else ""
+    return Request("GET", key_target(as_key(key)) + query)
 
 
 def write(

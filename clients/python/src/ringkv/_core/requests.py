@@ -85,6 +85,8 @@ def ttl_text(ttl: Ttl | str | None) -> str:
         return "none"
     if isinstance(ttl, str):
         return ttl
+    if isinstance(ttl, datetime):
+        return f"@{unix_ms(ttl)}"
     seconds = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
     if seconds < 0.001:
         raise ValueError(f"ttl must be at least 0.001 seconds, not {seconds}")
@@ -145,6 +147,7 @@ def value_in_answer(answer: Answer) -> Value | None:
         version=answer.version,
         content_type=answer.headers["content-type"],
         expires_at=moment(int(expires_at)) if expires_at else None,
+        staleness=answer.staleness,
     )
 
 
@@ -185,6 +188,7 @@ class Listing:
     after: Key | None = None
     keys_only: bool = False
     by_partition: bool = False
+    skip_partitions: tuple[int, ...] = ()
 
     def request(self) -> Request:
         """Asks for the first page."""
@@ -195,6 +199,8 @@ class Listing:
             query["keys_only"] = "true"
         if self.by_partition:
             query["order"] = "partition"
+        if self.skip_partitions:
+            query["skip_partitions"] = ",".join(map(str, self.skip_partitions))
         return Request("GET", "/v1/kv?" + urlencode(query), is_wide=True)
 
     def read(self, answer: Answer) -> tuple[list[Listed], Listing | None]:

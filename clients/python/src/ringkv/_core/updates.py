@@ -17,7 +17,7 @@ from ..errors import ConditionFailedError
 from ..values import Value
 from .call import ATTEMPT_SECONDS, Nodes, call
 from .effects import Sleep, Steps
-from .requests import key_request, value_in_answer
+from .requests import key_request, moment, unix_ms, value_in_answer
 from .wire import as_bytes
 
 Change: TypeAlias = Data | Value | Literal[Condition.ABSENT] | None
@@ -102,6 +102,8 @@ class Update:
         expires_at = None
         if isinstance(self.ttl, str):
             expires_at = self.value.expires_at if self.value else None
+        elif isinstance(self.ttl, datetime):
+            expires_at = moment(unix_ms(self.ttl))
         elif self.ttl is not None:
             ttl = self.ttl if isinstance(self.ttl, timedelta) else timedelta(seconds=self.ttl)
             expires_at = datetime.now(UTC) + ttl

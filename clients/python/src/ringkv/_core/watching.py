@@ -37,6 +37,7 @@ class Progress:
     complete_at: float
     """Every write that was acknowledged before this time on the client's clock precedes the event."""
     behind: tuple[int, ...]
+    unavailable: tuple[int, ...]
 
 
 @dataclass
@@ -49,7 +50,9 @@ class Watcher:
     timeout: float
     token: str | None
     """Covers all events before the one that was returned last."""
+    all_events: bool = False
     behind: tuple[int, ...] = ()
+    unavailable: tuple[int, ...] = ()
     _complete_at: float = -math.inf
     # The stream's last `elapsed_ms`, and the local time that corresponds to it.
     _stream_clock: tuple[int, float] = (0, 0.0)
@@ -116,6 +119,7 @@ class Watcher:
     def _reach(self, progress: Progress) -> None:
         """Takes a `progress` event, once the caller has handled all earlier events."""
         self.token, self.behind = progress.token or self.token, progress.behind
+        self.unavailable = progress.unavailable
         self._complete_at = max(self._complete_at, progress.complete_at)
 
     def _advance(self, ends_at: float | None) -> Steps[None]:
@@ -130,6 +134,8 @@ class Watcher:
         """Asks a node for what has happened since the token."""
         node = self.nodes.choose(self._failed)
         query = f"prefix_b64={to_base64(as_bytes(self.prefix))}&values={str(self.values).lower()}"
+        if self.all_events:
+            query += "&all=true"
         token = self._newest_token or ""
         if token and self._anchor:
             token = f"{token.partition('.')[0]}.{self._anchor}"
@@ -153,7 +159,7 @@ class Watcher:
             self._seen.clear()
             self._anchor = None
             self._complete_at = -math.inf
-            self._ready.append(Event("restart", b"", 0))
+            self._ready.append(Event("restart", b"", 0, rolled_back=problem.rolled_back))
             self._listing = Listing(self.prefix, keys_only=not self.values)
             return
         if not problem.is_open or (ends_at is not None and self.nodes.clock() > ends_at):
@@ -219,7 +225,7 @@ class Watcher:
                 self._seen[partition] = version
                 self._anchor = change.get("anchor")
                 key, value = bytes_in(change, "key"), bytes_in(change, "value")
-                self._ready.append(Event(kind, key or b"", version, value))
+                self._ready.append(Event(kind, key or b"", version, value, partition))
 
     def _progress(self, data: dict[str, Any]) -> Progress:
         """Dates an event by the node's `elapsed_ms`, since it may have waited in buffers for a slow caller."""
@@ -230,7 +236,8 @@ class Watcher:
         sent_at = min(last_time + passed * drift, now)
         self._stream_clock = (elapsed_ms, sent_at)
         complete_at = -math.inf if age_ms is None else sent_at - age_ms / 1000
-        return Progress(data.get("token"), complete_at, tuple(data.get("behind", ())))
+        behind, unavailable = tuple(data.get("behind", ())), tuple(data.get("unavailable", ()))
+        return Progress(data.get("token"), complete_at, behind, unavailable)
 
 
 def silence_max(headers: Mapping[str, str]) -> float:

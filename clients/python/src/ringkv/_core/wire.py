@@ -17,6 +17,15 @@ KEY_BYTES_MAX = 4096
 PATH_KEY_MAX = 4096
 # URL libraries on the way remove dot segments, however they are written, and some refuse NUL.
 FRAGILE = re.compile(rb"(^|/)\.\.?(/|$)|\x00")
+# A response to `HEAD` has no problem document, so its status has to stand for the code.
+CODES_BY_STATUS = {
+    400: "malformed-request",
+    401: "unauthenticated",
+    403: "forbidden",
+    404: "not-found",
+    409: "conflict",
+    429: "rate-limited",
+}
 
 
 @dataclass(frozen=True)
@@ -48,6 +57,11 @@ class Answer:
         """The version in the `ETag`."""
         return version_in(self.headers["etag"])
 
+    @property
+    def staleness(self) -> float:
+        """The bound on the age of a stale read, in seconds; 0 for a linearizable read."""
+        return int(self.headers.get("kv-staleness-ms", 0)) / 1000
+
 
 @dataclass(frozen=True)
 class Failure:
@@ -72,6 +86,8 @@ class Problem:
     version: int | None = None
     operation: int | None = None
     token: str | None = None
+    partition: int | None = None
+    rolled_back: bool = False
 
     @classmethod
     def of(cls, document: Mapping[str, Any], retry_after: float = 0.0) -> Problem:
@@ -88,6 +104,8 @@ class Problem:
             version=version_in(etag) if etag else None,
             operation=document.get("operation"),
             token=document.get("token"),
+            partition=document.get("partition"),
+            rolled_back=document.get("rolled_back", False),
         )
 
     @classmethod
@@ -103,7 +121,8 @@ class Problem:
             return cls(reply.status, "unexpected-answer", detail, outcome)
         if reply.status < 400:
             return None
-        problem = cls.of(json.loads(reply.body), float(reply.headers.get("retry-after", 0)))
+        document = json.loads(reply.body) if reply.body else problem_of_head(reply)
+        problem = cls.of(document, float(reply.headers.get("retry-after", 0)))
         return None if problem.code == "not-found" else problem
 
     @property
@@ -112,6 +131,19 @@ class Problem:
         # A full disk is not emptied within the time of a call.
         is_refused_for_now = self.retry == "safe" and self.code != "disk-full"
         return self.outcome == "unknown" or is_refused_for_now
+
+
+def problem_of_head(answer: Answer) -> dict[str, Any]:
+    """Reconstructs the problem document that a response to `HEAD` omits."""
+    status, partition = answer.status, answer.headers.get("kv-partition")
+    return {
+        "status": status,
+        "code": CODES_BY_STATUS.get(status, f"http-{status}"),
+        "detail": f"the node returned status {status}, and get() reports the cause",
+        "outcome": "not_applied",
+        "retry": "safe" if status in (429, 503, 504) else "no",
+        "partition": int(partition) if partition else None,
+    }
 
 
 def version_in(etag: str) -> int:
