@@ -12,6 +12,7 @@ import subprocess
 import tempfile
 import time
 import urllib.request
+from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -61,7 +62,19 @@ class Cluster:
 
     def kill(self, name: str) -> None:
         """Ends a node without a warning."""
-        os.kill(int((self._folder / name / "pid").read_text()), signal.SIGKILL)
+        self._signal(name, signal.SIGKILL)
+
+    @contextlib.contextmanager
+    def paused(self, *names: str) -> Iterator[None]:
+        """Suspends nodes. To their peers, that looks like a network partition."""
+        with ExitStack() as resume:
+            for name in names:
+                self._signal(name, signal.SIGSTOP)
+                resume.callback(self._signal, name, signal.SIGCONT)
+            yield
+
+    def _signal(self, name: str, number: int) -> None:
+        os.kill(int((self._folder / name / "pid").read_text()), number)
 
     def start(self, name: str) -> None:
         """Starts a node again, and waits until the cluster counts it in."""
