@@ -19,6 +19,7 @@ ROOT = Path(__file__).parents[3]
 README = ROOT / "clients" / "python" / "README.md"
 API = ROOT / "docs" / "api.md"
 API_ADVANCED = ROOT / "docs" / "api-advanced.md"
+WRITES = ROOT / "docs" / "python-writes.md"
 RECIPES = ROOT / "docs" / "recipes"
 
 

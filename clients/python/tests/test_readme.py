@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 from cluster import Cluster
-from examples import API, API_ADVANCED, README, RECIPES, examples, run
+from examples import API, API_ADVANCED, README, RECIPES, WRITES, examples, run
 
 from ringkv import Client
 
-PAGES = {README: 10, API: 5, API_ADVANCED: 5}
+PAGES = {README: 10, API: 5, API_ADVANCED: 5, WRITES: 4}
 PAGES |= {page: 1 for page in RECIPES.glob("*.md") if page.stem != "README"}
 
 
