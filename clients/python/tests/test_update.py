@@ -108,16 +108,18 @@ def test_a_lost_response_does_not_run_the_function_again(client: Client, cluster
 
 def test_an_unknown_outcome_ends_the_update() -> None:
     network = Network([value(b"1", 1), SILENT])
-    update = Update(network.nodes(), "key", "keep", None, 5.0)
+    update = Update(network.nodes(), "key", "keep", None, 5.0, None)
     with pytest.raises(OutcomeUnknownError) as caught:
         network.run(update.write(add_one(network.run(update.read()))))
     assert caught.value.idempotency_key is None
+    assert network.time <= 5.0
     assert len({it.request.headers["Idempotency-Key"] for it in network.sent[1:]}) == 1
 
 
-def test_conflicts_back_off_until_the_timeout() -> None:
+@pytest.mark.parametrize(("timeout", "seconds"), [(None, 30.0), (2.0, 2.0)])
+def test_conflicts_back_off_until_the_timeout(timeout: float | None, seconds: float) -> None:
     network = Network([lambda request: value(b"1", 1) if request.method == "GET" else TAKEN])
-    update = Update(network.nodes(), "key", "keep", None, 5.0)
+    update = Update(network.nodes(), "key", "keep", None, 5.0, timeout)
 
     def run() -> None:
         while not network.run(update.write(add_one(network.run(update.read())))):
@@ -125,8 +127,8 @@ def test_conflicts_back_off_until_the_timeout() -> None:
 
     with pytest.raises(ConditionFailedError, match="nothing was written") as caught:
         run()
-    assert (caught.value.version, round(network.time, 3)) == (7, 5.0)
-    assert len(network.sent) < 120
+    assert (caught.value.version, round(network.time, 3)) == (7, seconds)
+    assert len(network.sent) < 200
     assert min(it.seconds for it in network.sent) >= 1.0
 
 

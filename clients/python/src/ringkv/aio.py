@@ -166,8 +166,8 @@ class AsyncClient:
         timeout: float | None = None,
     ) -> Value | None:
         """Reads a key, calls `function`, and stores its result; see `Client.update`. `function` may be `async`."""
-        timeout = self._timeout if timeout is None else timeout
-        update, run = Update(self._nodes, key, ttl, content_type, timeout), self._transport.run
+        update = Update(self._nodes, key, ttl, content_type, self._timeout, timeout)
+        run = self._transport.run
         while True:
             # The function runs without a slot, because it may call the client.
             async with self._transport.places:

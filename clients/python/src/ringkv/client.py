@@ -248,7 +248,8 @@ class Client:
             ttl: As in `put`, but by default the key keeps its expiry.
             content_type: Media type to store. By default the key keeps its media type.
             timeout: Seconds after which a conflict is no longer retried. The last read and the last write still get
-                up to 1.5 seconds each.
+                up to 1.5 seconds each. By default each request has the client's timeout, and the whole update six
+                times as long.
 
         Returns:
             The resulting value, or `None` for a missing key. After a relative `ttl`, `expires_at` is an estimate.
@@ -257,8 +258,8 @@ class Client:
             ConditionFailedError: If other writers came first until the timeout. Nothing was written.
             OutcomeUnknownError: If the last result may have been stored. Calling again could apply the change twice.
         """
-        timeout = self._timeout if timeout is None else timeout
-        update, run = Update(self._nodes, key, ttl, content_type, timeout), self._transport.run
+        update = Update(self._nodes, key, ttl, content_type, self._timeout, timeout)
+        run = self._transport.run
         while not run(update.write(function(run(update.read())))):
             run(update.back_off())
         return update.value

@@ -23,9 +23,12 @@ from .wire import as_bytes
 Change: TypeAlias = Data | Value | Literal[Condition.ABSENT] | None
 """What the function of `update` returns: new data, `ABSENT` to delete, or its own argument for no change."""
 
-# The limit of the random pause after a conflict: its first value, and what it doubles to.
-BACKOFF_SECONDS = 0.01
-BACKOFF_SECONDS_MAX = 0.5
+# An update of a busy key takes many requests, so its default timeout is this many times the client's.
+TIMEOUT_FACTOR = 6
+# The random pause after a conflict has a limit, which starts at the duration of a round and doubles.
+BACKOFF_SECONDS_MIN = 0.01
+# The limit stops at this share of the timeout, which leaves time for about 40 rounds.
+BACKOFF_SHARE_MAX = 1 / 20
 
 
 @dataclass
@@ -36,16 +39,26 @@ class Update:
     key: Key
     ttl: Ttl | Literal["keep"] | None
     content_type: str | None
-    timeout: float
+    client_timeout: float
+    call_timeout: float | None
     value: Value | None = None
     """The value that was last read or written."""
     _deadline: float | None = None
     _conflicts: int = 0
-    _backoff: float = BACKOFF_SECONDS
+    _backoff: float = BACKOFF_SECONDS_MIN
+    _round_started_at: float = 0.0
     _rival_version: int | None = None
+
+    @property
+    def timeout(self) -> float:
+        """Seconds after which a conflict is no longer retried."""
+        if self.call_timeout is None:
+            return TIMEOUT_FACTOR * self.client_timeout
+        return self.call_timeout
 
     def read(self) -> Steps[Value | None]:
         """Reads the key."""
+        self._round_started_at = self.nodes.clock()
         answer = yield from call(self.nodes, key_request(Get(self.key)), self._request_timeout())
         self.value = value_in_answer(answer)
         return self.value
@@ -74,8 +87,10 @@ class Update:
                 f"{self.timeout:g} s, so nothing was written: retry, or raise `timeout`"
             )
             raise ConditionFailedError(message, version=self._rival_version)
-        yield Sleep(min(random.uniform(0, self._backoff), left))
-        self._backoff = min(2 * self._backoff, BACKOFF_SECONDS_MAX)
+        round_seconds = self.nodes.clock() - self._round_started_at
+        limit = min(max(self._backoff, round_seconds), self.timeout * BACKOFF_SHARE_MAX)
+        self._backoff = 2 * limit
+        yield Sleep(min(random.uniform(0, limit), left))
 
     def _seconds_left(self) -> float:
         # Starts with the first request, because an asyncio call may first wait for its turn.
@@ -84,8 +99,9 @@ class Update:
         return self._deadline - self.nodes.clock()
 
     def _request_timeout(self) -> float:
+        longest = self.client_timeout if self.call_timeout is None else self.call_timeout
         # A write with only milliseconds left would turn mere contention into an unknown outcome.
-        return max(self._seconds_left(), min(self.timeout, ATTEMPT_SECONDS))
+        return min(longest, max(self._seconds_left(), ATTEMPT_SECONDS))
 
     def _put(self, data: object) -> Put:
         if not isinstance(data, str | bytes | bytearray | memoryview):
