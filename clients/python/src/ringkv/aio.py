@@ -201,14 +201,24 @@ class AsyncClient:
         prefix: Key = "",
         *,
         after: Key | None = None,
+        before: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
         by_partition: bool = False,
         skip_partitions: Iterable[int] = (),
         timeout: float | None = None,
     ) -> AsyncIterator[tuple[bytes, Value]]:
         """Lists keys and their values in key order."""
-        async for listed in self._list(
-            Listing(prefix, after, False, by_partition, tuple(skip_partitions)), timeout
-        ):
+        listing = Listing(
+            prefix,
+            after=after,
+            before=before,
+            reverse=reverse,
+            limit=limit,
+            by_partition=by_partition,
+            skip_partitions=tuple(skip_partitions),
+        )
+        async for listed in self._list(listing.first(), timeout):
             if listed.value is not None:
                 yield listed.key, listed.value
 
@@ -217,14 +227,25 @@ class AsyncClient:
         prefix: Key = "",
         *,
         after: Key | None = None,
+        before: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
         by_partition: bool = False,
         skip_partitions: Iterable[int] = (),
         timeout: float | None = None,
     ) -> AsyncIterator[bytes]:
         """Lists keys as `scan` does, without their values."""
-        async for listed in self._list(
-            Listing(prefix, after, True, by_partition, tuple(skip_partitions)), timeout
-        ):
+        listing = Listing(
+            prefix,
+            after=after,
+            before=before,
+            reverse=reverse,
+            limit=limit,
+            keys_only=True,
+            by_partition=by_partition,
+            skip_partitions=tuple(skip_partitions),
+        )
+        async for listed in self._list(listing.first(), timeout):
             yield listed.key
 
     def watch(

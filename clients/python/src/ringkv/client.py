@@ -297,6 +297,9 @@ class Client:
         prefix: Key = "",
         *,
         after: Key | None = None,
+        before: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
         by_partition: bool = False,
         skip_partitions: Iterable[int] = (),
         timeout: float | None = None,
@@ -308,14 +311,25 @@ class Client:
 
         Args:
             prefix: Only keys with this prefix.
-            after: Only keys after this key.
+            after: Only keys greater than this key, in either direction.
+            before: Only keys less than this key, in either direction.
+            reverse: List in descending order. `reverse` and `before` raise `RefusedError` below feature level 14.
+            limit: The maximum number of keys in total. No more keys are fetched.
             by_partition: List one partition after another instead. This is much cheaper with many partitions.
+                `after` then resumes an earlier forward scan from its last key.
             skip_partitions: Partitions to leave out, so that the scan succeeds while they are unavailable.
             timeout: Timeout of each page in seconds.
         """
-        for listed in self._list(
-            Listing(prefix, after, False, by_partition, tuple(skip_partitions)), timeout
-        ):
+        listing = Listing(
+            prefix,
+            after=after,
+            before=before,
+            reverse=reverse,
+            limit=limit,
+            by_partition=by_partition,
+            skip_partitions=tuple(skip_partitions),
+        )
+        for listed in self._list(listing.first(), timeout):
             if listed.value is not None:
                 yield listed.key, listed.value
 
@@ -324,14 +338,25 @@ class Client:
         prefix: Key = "",
         *,
         after: Key | None = None,
+        before: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
         by_partition: bool = False,
         skip_partitions: Iterable[int] = (),
         timeout: float | None = None,
     ) -> Iterator[bytes]:
         """Lists keys as `scan` does, without their values."""
-        for listed in self._list(
-            Listing(prefix, after, True, by_partition, tuple(skip_partitions)), timeout
-        ):
+        listing = Listing(
+            prefix,
+            after=after,
+            before=before,
+            reverse=reverse,
+            limit=limit,
+            keys_only=True,
+            by_partition=by_partition,
+            skip_partitions=tuple(skip_partitions),
+        )
+        for listed in self._list(listing.first(), timeout):
             yield listed.key
 
     def watch(

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+import operator
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeAlias
 from urllib.parse import urlencode
@@ -182,19 +183,37 @@ def unix_ms(time: datetime) -> int:
 
 @dataclass(frozen=True)
 class Listing:
-    """Which keys to list."""
+    """The keys that a scan has yet to list."""
 
     prefix: Key = b""
+    _: KW_ONLY
     after: Key | None = None
+    before: Key | None = None
+    reverse: bool = False
+    limit: int | None = None
     keys_only: bool = False
     by_partition: bool = False
     skip_partitions: tuple[int, ...] = ()
 
+    def first(self) -> Listing | None:
+        """Validates a caller's arguments. Returns `None` if there is nothing to request."""
+        if self.limit is not None and operator.index(self.limit) < 0:
+            raise ValueError(f"limit must not be negative, not {self.limit}")
+        if self.by_partition and self.reverse and self.before is not None:
+            # The API would take `before` as a position among the partitions, not as a bound.
+            raise ValueError("a reverse scan with `before` needs key order: omit by_partition")
+        return None if self.limit == 0 else self
+
     def request(self) -> Request:
-        """Asks for the first page."""
-        query: dict[str, Any] = {"limit": PAGE_KEYS, "prefix_b64": to_base64(as_bytes(self.prefix))}
+        """The request for the next page. Older nodes reject parameters that they do not know."""
+        limit = PAGE_KEYS if self.limit is None else min(self.limit, PAGE_KEYS)
+        query: dict[str, Any] = {"limit": limit, "prefix_b64": to_base64(as_bytes(self.prefix))}
         if self.after is not None:
             query["after_b64"] = to_base64(as_bytes(self.after))
+        if self.before is not None:
+            query["before_b64"] = to_base64(as_bytes(self.before))
+        if self.reverse:
+            query["reverse"] = "true"
         if self.keys_only:
             query["keys_only"] = "true"
         if self.by_partition:
@@ -207,8 +226,11 @@ class Listing:
         """The keys of a page, and what is left to list."""
         page = json.loads(answer.body)
         keys = [Listed.of(item) for item in page["items"]]
-        after = bytes_in(page, "next")
-        return keys, None if after is None else replace(self, after=after)
+        last = bytes_in(page, "next")
+        rest = replace(self, limit=None if self.limit is None else self.limit - len(keys))
+        if last is None or rest.limit == 0:
+            return keys, None
+        return keys, replace(rest, before=last) if self.reverse else replace(rest, after=last)
 
 
 @dataclass(frozen=True)
