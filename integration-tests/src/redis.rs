@@ -24,12 +24,24 @@ impl Redis {
 
     /// Sends a command and does not wait.
     pub async fn send(&mut self, words: &[&[u8]]) -> anyhow::Result<()> {
-        let mut request = format!("*{}\r\n", words.len()).into_bytes();
-        for word in words {
-            request.extend(format!("${}\r\n", word.len()).bytes());
-            request.extend([word, &b"\r\n"[..]].concat());
-        }
-        Ok(self.0.write_all(&request).await?)
+        self.send_bytes(&encode(words)).await
+    }
+
+    /// Sends [encoded](encode) commands and does not wait.
+    pub async fn send_bytes(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
+        Ok(self.0.write_all(bytes).await?)
+    }
+
+    /// Closes the sending direction.
+    pub async fn finish_sending(&mut self) -> anyhow::Result<()> {
+        Ok(self.0.shutdown().await?)
+    }
+
+    /// Checks that the server closes the connection without sending more.
+    pub async fn expect_end(&mut self) -> anyhow::Result<()> {
+        let rest = timeout(PATIENCE, self.0.fill_buf()).await.context("it stays open")??;
+        ensure!(rest.is_empty(), "unexpected reply: {}", rest.escape_ascii());
+        Ok(())
     }
 
     /// The next reply: a value, or the line of everything else, `$-1` for no value.
@@ -93,6 +105,16 @@ impl Redis {
         self.send(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>()).await?;
         self.reply().await
     }
+}
+
+/// The bytes of a command.
+pub fn encode(words: &[&[u8]]) -> Vec<u8> {
+    let mut request = format!("*{}\r\n", words.len()).into_bytes();
+    for word in words {
+        request.extend(format!("${}\r\n", word.len()).bytes());
+        request.extend([word, &b"\r\n"[..]].concat());
+    }
+    request
 }
 
 /// A client that connects again where it has to.

@@ -83,6 +83,7 @@ pub enum ProtocolError {
 pub struct Parser {
     limits: ParserLimits,
     is_stranger: bool,
+    drops_all: bool,
     partial: Option<Partial>,
 }
 
@@ -113,7 +114,7 @@ impl Parser {
     /// A parser for a new connection.
     #[must_use]
     pub fn new(limits: ParserLimits) -> Self {
-        Self { limits, is_stranger: false, partial: None }
+        Self { limits, is_stranger: false, drops_all: false, partial: None }
     }
 
     /// Takes only short requests from now on, or all again.
@@ -147,6 +148,12 @@ impl Parser {
         }
     }
 
+    /// Drops the request that is being read and all later ones, so that they can be counted without memory.
+    pub fn drop_all_requests(&mut self) {
+        self.drops_all = true;
+        self.drop_request();
+    }
+
     /// Takes the next request off the input; none if more has to arrive first.
     ///
     /// # Errors
@@ -178,13 +185,14 @@ impl Parser {
                             arguments: Vec::new(),
                             bytes: 0,
                             next: None,
-                            dropped: None,
+                            dropped: self.drops_all.then_some(Request::Dropped),
                         });
                     }
                 }
                 Some(_) => match take_inline(input)? {
                     None => return Ok(None),
                     Some(arguments) if arguments.is_empty() => {}
+                    Some(_) if self.drops_all => return Ok(Some(Request::Dropped)),
                     Some(arguments) => return Ok(Some(Request::Command(arguments))),
                 },
             }

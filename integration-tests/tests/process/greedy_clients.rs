@@ -187,7 +187,7 @@ async fn retry(address: String, request: Request, failures: Arc<AtomicUsize>) {
     }
 }
 
-fn peak_resident_bytes(cluster: &Cluster) -> anyhow::Result<u64> {
+pub fn peak_resident_bytes(cluster: &Cluster) -> anyhow::Result<u64> {
     let pid = cluster.node(0).pid().context("the node does not run")?;
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));

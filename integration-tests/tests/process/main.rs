@@ -57,6 +57,7 @@ mod read_only;
 mod reclaimed;
 mod recovered;
 mod redis;
+mod redis_pipelines;
 mod redis_transactions;
 mod released;
 mod repaired;

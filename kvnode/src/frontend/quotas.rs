@@ -2,7 +2,7 @@
 //!
 //! Only a request that holds no memory waits for memory, in arrival order, so requests cannot deadlock. A request that
 //! already holds memory, or has already taken effect, may overdraw the quota by half. Small requests do not wait behind
-//! large ones.
+//! large ones. Requests that are [read ahead](ReadAhead) use only memory that is free.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -25,6 +25,8 @@ const PART_OF_CONNECTION: usize = 8;
 #[derive(Debug)]
 pub struct Quota {
     used: AtomicUsize,
+    /// Bytes of all [`ReadAhead`]s. They are not in `used`, so that a request of any size is still admitted alone.
+    read_ahead: AtomicUsize,
     max: usize,
     /// What is used here is used there as well.
     whole: Option<Arc<Quota>>,
@@ -77,8 +79,8 @@ impl Quota {
     }
 
     fn within(whole: Option<Arc<Self>>, max: usize) -> Arc<Self> {
-        let (used, waiting, queue, released) = Default::default();
-        Arc::new(Self { used, max, whole, waiting, queue, released })
+        let (used, read_ahead, waiting, queue, released) = Default::default();
+        Arc::new(Self { used, read_ahead, max, whole, waiting, queue, released })
     }
 
     fn add(&self, count: usize, admission: Admission) -> bool {
@@ -94,9 +96,10 @@ impl Quota {
 
     fn add_here(&self, count: usize, admission: Admission) -> bool {
         let (max, little) = (self.max, self.max / 16);
+        let read_ahead = self.read_ahead.load(Ordering::SeqCst);
         let fits = |used: usize| {
             let sum = used.checked_add(count)?;
-            let excess = sum.saturating_sub(max);
+            let excess = sum.saturating_add(read_ahead).saturating_sub(max);
             let fits = match admission {
                 Admission::Strict => excess == 0,
                 Admission::InOrder if self.waiting.load(Ordering::SeqCst) > 0 => false,
@@ -118,6 +121,10 @@ impl Quota {
 
     fn subtract_here(&self, count: usize) {
         self.used.fetch_sub(count, Ordering::SeqCst);
+        self.notify_waiting();
+    }
+
+    fn notify_waiting(&self) {
         if self.waiting.load(Ordering::SeqCst) > 0 {
             self.released.notify_waiters();
         }
@@ -133,7 +140,7 @@ impl Quota {
     /// How many are in use.
     #[must_use]
     pub fn used(&self) -> usize {
-        self.used.load(Ordering::Relaxed)
+        self.used.load(Ordering::Relaxed) + self.read_ahead.load(Ordering::Relaxed)
     }
 
     /// Takes a share; none if it does not fit.
@@ -145,6 +152,11 @@ impl Quota {
     /// A share of nothing, which can grow.
     pub fn empty_share(self: &Arc<Self>) -> Share {
         Share { quota: Arc::clone(self), count: 0 }
+    }
+
+    /// An empty [`ReadAhead`].
+    pub fn read_ahead(self: &Arc<Self>) -> ReadAhead {
+        ReadAhead { quota: Arc::clone(self), bytes: 0 }
     }
 
     /// Reserves memory if that needs no waiting.
@@ -264,6 +276,49 @@ impl Drop for Share {
     }
 }
 
+/// The memory of a connection's pipelined requests that wait for their turn. Released when dropped.
+#[derive(Debug)]
+pub struct ReadAhead {
+    quota: Arc<Quota>,
+    bytes: usize,
+}
+
+impl ReadAhead {
+    /// The size to which it may grow now. A quarter of each quota stays free, and so does a third of what the others
+    /// leave of the rest. A single connection therefore gets half of a quota, and the next one always gets some.
+    #[must_use]
+    pub fn limit(&self) -> usize {
+        let limit = |quota: &Quota| {
+            let others = quota.used().saturating_sub(self.bytes);
+            (quota.max / 4 * 3).saturating_sub(others) / 3 * 2
+        };
+        self.quotas().map(limit).min().unwrap_or(0)
+    }
+
+    /// Changes its size, even beyond the limit.
+    pub fn resize(&mut self, bytes: usize) {
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        for quota in self.quotas() {
+            if bytes > before {
+                quota.read_ahead.fetch_add(bytes - before, Ordering::SeqCst);
+            } else if bytes < before {
+                quota.read_ahead.fetch_sub(before - bytes, Ordering::SeqCst);
+                quota.notify_waiting();
+            }
+        }
+    }
+
+    fn quotas(&self) -> impl Iterator<Item = &Quota> {
+        std::iter::successors(Some(&*self.quota), |quota| quota.whole.as_deref())
+    }
+}
+
+impl Drop for ReadAhead {
+    fn drop(&mut self) {
+        self.resize(0);
+    }
+}
+
 /// What there is, for all clients or for some.
 #[derive(Debug)]
 pub struct Quotas {
@@ -356,7 +411,8 @@ impl ClientQuotas {
         if *owner == token { Arc::clone(part) } else { self.of_token(token) }
     }
 
-    fn of_token(&self, token: Option<AccessTokenId>) -> Arc<Quotas> {
+    /// The quotas of all connections with this token, or without any.
+    pub fn of_token(&self, token: Option<AccessTokenId>) -> Arc<Quotas> {
         let Some(token) = token else { return Arc::clone(&self.whole) };
         let mut by_token = self.by_token.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = by_token.get(&token) {
@@ -370,84 +426,4 @@ impl ClientQuotas {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use futures_util::FutureExt;
-
-    use super::*;
-
-    const BATCHES: usize = 20;
-    const MIB: usize = 1 << 20;
-
-    fn later() -> Instant {
-        Instant::now() + Duration::from_secs(60)
-    }
-
-    #[tokio::test]
-    async fn large_requests_wait_in_order_and_small_ones_pass() {
-        let quota = Quota::new(4 * MIB);
-        let held = quota.try_reserve(3 * MIB).unwrap();
-        let mut oversized = Box::pin(quota.reserve(5 * MIB, later()));
-        assert!(oversized.as_mut().now_or_never().is_none());
-        assert!(held.is_contended() && quota.try_reserve(MIB).is_none());
-        let _small = quota.try_reserve(100).unwrap();
-        drop(held);
-        assert_eq!(oversized.await.unwrap().count(), 5 * MIB);
-        assert_eq!((quota.used(), quota.is_contended()), (100, false));
-    }
-
-    #[tokio::test]
-    async fn a_client_at_its_own_limit_blocks_no_other_and_a_cancelled_wait_holds_nothing() {
-        let whole = Quota::new(4 * MIB);
-        let (greedy, other) = (whole.part(2 * MIB), whole.part(4 * MIB));
-        let _held = greedy.try_reserve(2 * MIB).unwrap();
-        let mut more = Box::pin(greedy.reserve(MIB, later()));
-        assert!(more.as_mut().now_or_never().is_none());
-        assert!(other.try_reserve(MIB).is_some());
-        assert!(other.reserve(3 * MIB, later()).now_or_never().is_none());
-        assert_eq!((other.used(), whole.used(), whole.is_contended()), (0, 2 * MIB, false));
-    }
-
-    fn quotas() -> ClientQuotas {
-        let bodies_bytes_max = BATCH_BYTES_MAX * BATCHES;
-        ClientQuotas::new(&ClientLimits { bodies_bytes_max, ..ClientLimits::default() })
-    }
-
-    fn use_up(quotas: &Arc<Quotas>) -> Vec<Share> {
-        std::iter::from_fn(|| quotas.bodies.take(BATCH_BYTES_MAX / 2)).collect()
-    }
-
-    #[test]
-    fn one_connection_cannot_use_up_what_is_there_for_all() {
-        let quotas = quotas();
-        let (one, other) = (ConnectionQuotas::default(), ConnectionQuotas::default());
-        let (one, other) = (quotas.of_request(&one, None), quotas.of_request(&other, None));
-        // An eighth of twenty is two and a half.
-        let mut shares = use_up(&one);
-        assert_eq!(shares.len(), 5);
-        let rest = quotas.whole().bodies.take(BATCH_BYTES_MAX * (BATCHES - 3));
-        assert!(other.bodies.take(BATCH_BYTES_MAX).is_none(), "there is no room for it at all");
-        assert_eq!(other.bodies.used(), 0);
-        drop(rest);
-        shares.clear();
-        assert_eq!((one.bodies.used(), quotas.whole().bodies.used()), (0, 0));
-    }
-
-    #[test]
-    fn one_token_cannot_use_up_what_is_there_for_all_however_many_connections_it_has() {
-        let quotas = quotas();
-        let (greedy, other) = (Some(AccessTokenId(1)), Some(AccessTokenId(2)));
-        let connections: Vec<ConnectionQuotas> = (0..BATCHES).map(|_| Default::default()).collect();
-        let of_all = connections.iter().map(|it| quotas.of_request(it, greedy));
-        let mut shares: Vec<Share> = of_all.flat_map(|it| use_up(&it)).collect();
-        assert_eq!(shares.len(), BATCHES, "half of all");
-        let shared = quotas.of_request(&connections[0], other);
-        shares.extend(use_up(&shared));
-        assert_eq!(shares.len(), 2 * BATCHES, "what is left is there for the other");
-        assert_eq!(quotas.by_token.lock().unwrap().len(), 2);
-        drop((shares, shared, connections));
-        quotas.of_request(&ConnectionQuotas::default(), Some(AccessTokenId(3)));
-        assert_eq!(quotas.by_token.lock().unwrap().len(), 1, "nobody uses the others");
-    }
-}
+mod tests;

@@ -82,12 +82,6 @@ impl Pieces {
         }
     }
 
-    /// For a response, which may take as long as the lowest rate allows.
-    pub fn of_response(limits: &ClientLimits) -> Self {
-        let pieces = Self::new(limits);
-        Self { deadline: pieces.started + Duration::from_secs(24 * 60 * 60), ..pieces }
-    }
-
     /// When the next piece must be there: a body that arrives drop by drop is as good as none.
     fn due_at(&self) -> Instant {
         let earned = Duration::from_millis(self.bytes * 1000 / BYTES_PER_SECOND_MIN);

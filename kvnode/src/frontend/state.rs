@@ -9,7 +9,7 @@ use kvcore::cluster::AccessTokenId;
 use tokio::sync::{Mutex, watch};
 
 use super::limits::ClientLimits;
-use super::quotas::{ClientQuotas, ConnectionQuotas, Quotas};
+use super::quotas::{ClientQuotas, ConnectionQuotas, Quotas, ReadAhead};
 use super::rejection::Refusal;
 use crate::observability::metrics::Metrics;
 use crate::runtime::memory::{Memory, Pool, Purpose};
@@ -102,6 +102,11 @@ impl Frontend {
         token: Option<AccessTokenId>,
     ) -> Arc<Quotas> {
         self.quotas.of_request(connection, token)
+    }
+
+    /// Memory for the pipelined requests of a client with this token, if it has one.
+    pub fn read_ahead(&self, token: Option<AccessTokenId>) -> ReadAhead {
+        self.quotas.of_token(token).bodies.read_ahead()
     }
 
     /// Whether the node is about to stop, and when it will be.

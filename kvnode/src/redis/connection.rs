@@ -1,26 +1,28 @@
-//! One connection: requests are read, executed in their order, and answered together once no more are waiting.
+//! One connection: requests are parsed and executed in order.
 
-use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use kvapi::batch::BATCH_BYTES_MAX;
 use kvapi::stream::Stream;
 use kvredis::transaction::Step;
 use kvredis::{Call, Parser, ParserLimits, ProtocolError, Reply, Request, call, rejection};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::task::yield_now;
+use tokio::time::{sleep, timeout};
 
 use super::commands::Commands;
-use super::errors::{STRANGER, in_pipeline, is_repeatable, of_refusal};
+use super::errors::{STRANGER, abandoned, in_pipeline, is_repeatable, of_refusal};
 use super::pipeline::{self, Piped};
 use super::serve::RedisServer;
 use super::session::Session;
 use super::slots::Place;
+use super::socket::Socket;
 use super::transactions::Transactions;
+use super::unexecuted::{Cause, Unexecuted};
 use crate::frontend::accept::raised;
 use crate::frontend::auth::Caller;
 use crate::frontend::quotas::{ConnectionQuotas, Quotas, Share};
@@ -28,16 +30,11 @@ use crate::frontend::reading::{BodyError, Pieces, Progress};
 use crate::frontend::rejection::of_body;
 use crate::observability::metrics::RedisOperation;
 use crate::observability::rejections;
-use crate::tls::Entrance;
 
 /// Room that an idle connection has for the next requests.
 const READ_BYTES_MIN: usize = 4 << 10;
 /// Room that a connection has which sends much.
 const READ_BYTES_MAX: usize = 64 << 10;
-/// Replies are sent once there are so many bytes, although more requests are waiting.
-const FLUSH_BYTES: usize = 64 << 10;
-/// A larger output buffer is released once it has been sent.
-const KEPT_OUTPUT_BYTES_MAX: usize = 16 << 10;
 /// What a connection may hold without having it counted.
 const UNCOUNTED_BYTES: usize = 64 << 10;
 /// Bytes of a request beside its value, which may be as long as values can be.
@@ -46,8 +43,6 @@ const BESIDE_VALUE_BYTES: usize = 64 << 10;
 const RUN_COMMANDS_MAX: usize = 256;
 /// Bytes of requests after which no further command joins them.
 const RUN_BYTES_MAX: usize = 1 << 20;
-/// Time for which a client that has sent nonsense is still listened to, so that it gets to see why it is sent away.
-const FAREWELL: Duration = Duration::from_millis(200);
 
 /// The next request, if it is complete.
 type Next = Result<Option<Request>, ProtocolError>;
@@ -58,19 +53,15 @@ enum End {
     Now,
     /// It has sent what is no request.
     Nonsense(ProtocolError),
-}
-
-impl From<io::Error> for End {
-    fn from(_: io::Error) -> Self {
-        Self::Now
-    }
+    /// Its remaining commands are rejected.
+    Early(Cause),
 }
 
 /// A connection.
 pub struct Connection {
     face: Arc<RedisServer>,
     place: Arc<Place>,
-    stream: Stream,
+    socket: Socket,
     session: Session,
     parser: Parser,
     /// Whether the client has ever pipelined a write. A pipeline can arrive in pieces, so any later request may be part
@@ -79,14 +70,13 @@ pub struct Connection {
     input: BytesMut,
     /// Room for what is read next.
     room: usize,
-    output: BytesMut,
     /// A request that was read too early.
     ahead: Option<Next>,
+    /// The number of commands that have started and have no reply yet.
+    running: usize,
     quotas: ConnectionQuotas,
     /// The memory that the requests take.
     held: Option<Share>,
-    /// The memory that the replies take.
-    owed: Vec<Share>,
 }
 
 impl Connection {
@@ -102,44 +92,53 @@ impl Connection {
             argument_bytes_max: value_bytes_max.max(BESIDE_VALUE_BYTES),
             request_bytes_max: value_bytes_max.max(BATCH_BYTES_MAX) + BESIDE_VALUE_BYTES,
         };
-        let (input, output, ahead, quotas) = Default::default();
-        let (parser, room) = (Parser::new(limits), READ_BYTES_MIN);
-        let (held, owed) = (None, Vec::new());
+        let (input, ahead, quotas, held) = Default::default();
         Self {
             face,
             place,
-            stream,
+            socket: Socket::new(stream),
             session,
-            parser,
+            parser: Parser::new(limits),
             pipelines_writes: false,
             input,
-            room,
-            output,
+            room: READ_BYTES_MIN,
             ahead,
+            running: 0,
             quotas,
             held,
-            owed,
         }
     }
 
-    /// Serves the connection to its end; after `closing` holds true, once nothing is under way.
-    pub async fn run(mut self, mut closing: watch::Receiver<bool>) {
-        let End::Nonsense(error) = self.serve(&mut closing).await else { return };
-        Reply::error(error).write(self.session.protocol, &mut self.output);
-        if self.flush().await.is_ok() && self.stream.shutdown().await.is_ok() {
-            // It is about to end, whatever still comes.
-            let _ = timeout(FAREWELL, async {
-                self.input.clear();
-                while let Ok(1..) = self.stream.read_buf(&mut self.input).await {
-                    self.input.clear();
+    /// Serves the connection until it ends. Once `closing` is true, an idle connection ends immediately.
+    pub async fn run(mut self, closing: watch::Receiver<bool>) {
+        self.follow_caller();
+        let drain_timeout = self.face.frontend.limits().drain_timeout;
+        let overdue = async {
+            raised(closing.clone()).await;
+            sleep(drain_timeout).await;
+        };
+        let end = tokio::select! {
+            biased;
+            end = self.serve(&closing) => end,
+            () = overdue => End::Early(Cause::Shutdown),
+        };
+        match end {
+            End::Now => {}
+            End::Nonsense(error) => {
+                self.socket.push(&Reply::error(error), self.session.protocol, None);
+                if self.flush().await.is_ok() {
+                    self.socket.close().await;
                 }
-            })
-            .await;
+            }
+            End::Early(cause) => Box::pin(self.reject_rest(cause)).await,
         }
     }
 
-    async fn serve(&mut self, closing: &mut watch::Receiver<bool>) -> End {
+    async fn serve(&mut self, closing: &watch::Receiver<bool>) -> End {
         loop {
+            if let Some(cause) = self.cause_to_end() {
+                return End::Early(cause);
+            }
             let served = match self.next() {
                 Ok(Some(request)) => self.answer(request).await,
                 Ok(None) => self.wait(closing).await,
@@ -151,8 +150,43 @@ impl Connection {
         }
     }
 
+    /// Why no further command may start, if so.
+    fn cause_to_end(&self) -> Option<Cause> {
+        if self.face.is_out_of_time() {
+            Some(Cause::Shutdown)
+        } else {
+            self.socket.is_deadlocked().then_some(Cause::Overflow)
+        }
+    }
+
+    /// Replies to the remaining commands without executing them.
+    async fn reject_rest(mut self, cause: Cause) {
+        for _ in 0..self.running {
+            self.push(abandoned(), None);
+        }
+        let Self { face, mut socket, session, parser, input, ahead, held, .. } = self;
+        let rest = Unexecuted::new(parser, input, matches!(ahead, Some(Ok(Some(_)))).into());
+        // This discards an open transaction.
+        drop((session, ahead, held));
+        rest.reject(cause, &mut socket, &face).await;
+    }
+
+    /// Applies the limits of the client's identity to its input.
+    fn follow_caller(&mut self) {
+        let caller = self.caller();
+        let is_stranger = matches!(caller, Caller::Nobody);
+        self.parser.treat_as_stranger(is_stranger);
+        let memory = (!is_stranger).then(|| self.face.frontend.read_ahead(caller.token_id()));
+        self.socket.read_ahead_within(memory);
+    }
+
     fn caller(&self) -> Caller {
         self.session.caller(&self.face.frontend)
+    }
+
+    fn caller_differs_from(&self, before: &Caller) -> bool {
+        let identity = |caller: &Caller| (matches!(caller, Caller::Nobody), caller.token_id());
+        identity(&self.caller()) != identity(before)
     }
 
     /// Takes the next request off the input, if it is there.
@@ -171,15 +205,21 @@ impl Connection {
     }
 
     /// Sends what is to be sent, and waits until more has been received.
-    async fn wait(&mut self, closing: &mut watch::Receiver<bool>) -> Result<(), End> {
+    async fn wait(&mut self, closing: &watch::Receiver<bool>) -> Result<(), End> {
         self.shrink_input();
         if !self.parser.is_within_request() {
             self.held = None;
         }
-        self.flush().await?;
+        if !self.socket.has_backlog() {
+            self.flush().await?;
+        }
         self.session.multi.abort_if_contended();
         let (frontend, place) = (Arc::clone(&self.face.frontend), Arc::clone(&self.place));
         self.parser.treat_as_stranger(matches!(self.caller(), Caller::Nobody));
+        if self.socket.has_backlog() {
+            self.take_backlog().await;
+            return Ok(());
+        }
         let limits = frontend.limits();
         if self.input.is_empty() && !self.parser.is_within_request() {
             place.note_idle();
@@ -195,7 +235,7 @@ impl Connection {
             self.input = BytesMut::with_capacity(self.room);
             let read = tokio::select! {
                 biased;
-                read = timeout(patience, self.stream.read_buf(&mut self.input)) => read,
+                read = timeout(patience, self.socket.read(&mut self.input)) => read,
                 () = place.leave.notified() => return Err(End::Now),
                 () = raised(closing.clone()) => return Err(End::Now),
             };
@@ -217,7 +257,7 @@ impl Connection {
         let mut pieces = Pieces::new(limits);
         loop {
             self.reserve_input().await;
-            let read = self.stream.read_buf(&mut self.input);
+            let read = self.socket.read(&mut self.input);
             let memory = self.held.as_ref().or(self.session.multi.large_memory());
             match pieces.next_piece(read, memory).await {
                 Some(Ok(bytes @ 1..)) => pieces.note(bytes),
@@ -231,6 +271,17 @@ impl Connection {
                 return Ok(());
             }
         }
+    }
+
+    /// Continues with input that was read ahead.
+    async fn take_backlog(&mut self) {
+        self.reserve_input().await;
+        if self.held.is_none() {
+            self.input.reserve(READ_BYTES_MAX / 2);
+        }
+        self.socket.take_backlog(&mut self.input);
+        // Commands such as `PING` never wait, and a backlog can hold millions.
+        yield_now().await;
     }
 
     /// Moves the input to a new buffer after a large request. Even an empty remainder keeps the whole old buffer alive.
@@ -262,7 +313,7 @@ impl Connection {
                     let mut share = quotas.bodies.empty_share();
                     share.overdraw_to(bytes).then_some(share)
                 }
-                false => quotas.bodies.reserve(bytes, deadline).await,
+                false => self.socket.during(pin!(quotas.bodies.reserve(bytes, deadline))).await,
             };
             self.held.is_some()
         };
@@ -306,6 +357,7 @@ impl Connection {
         let (is_quit, mut operation) =
             (call == Ok(Call::Session(call::Session::Quit)), operation_of(&call));
         let is_session = matches!(call, Ok(Call::Session(_) | Call::Control(_)));
+        let follows_reply = self.socket.has_output();
         let (session, mut reserved) = (&mut self.session, None);
         let reply_memory = &mut reserved;
         let mut commands =
@@ -324,15 +376,23 @@ impl Connection {
                     self.run_from((first, Step { database, words })),
                 );
                 let writes = run.iter().filter(|(operation, _)| operation.writes()).count();
-                let (reads, replies) =
-                    (run.len() - writes, Box::pin(pipeline::run(client, run, &quotas)).await);
+                let reads = run.len() - writes;
+                self.running = run.len();
+                let mut run = Box::pin(pipeline::run(client, run, &quotas));
+                let replies = self.socket.during(run.as_mut()).await;
+                self.running = 0;
                 note(RedisOperation::Write, writes);
                 note(RedisOperation::Read, reads);
                 self.pipelines_writes |= writes > 0;
                 replies.into_iter().for_each(|(reply, memory)| self.push(reply, memory));
                 return self.flush_if_full().await;
             }
-            (None, Ok(call)) => commands.execute(call, words).await.unwrap_or_else(|error| error),
+            (None, Ok(call)) => {
+                self.running = 1;
+                let reply = self.socket.during(pin!(commands.execute(call, words))).await;
+                self.running = 0;
+                reply.unwrap_or_else(|error| error)
+            }
         };
         note(operation, 1);
         if let Some(reason) =
@@ -340,17 +400,18 @@ impl Connection {
         {
             rejections::note(rejection::name(&[name]), reason);
         }
-        if is_session {
-            self.parser.treat_as_stranger(matches!(self.caller(), Caller::Nobody));
+        if is_session && self.caller_differs_from(&caller) {
+            self.follow_caller();
         }
         let is_write = matches!(operation, RedisOperation::Write);
         if is_write && !self.pipelines_writes {
-            self.pipelines_writes = !self.output.is_empty() || self.has_input();
+            self.pipelines_writes = follows_reply || self.has_input();
         }
         let (reply, memory) = pipeline::counted(reply, is_write, &quotas, reserved);
         self.push(reply, memory);
         if is_quit {
-            self.flush().await?;
+            // Nothing after `QUIT` gets a reply.
+            self.flush().await.map_err(|_| End::Now)?;
             return Err(End::Now);
         }
         self.flush_if_full().await
@@ -376,10 +437,16 @@ impl Connection {
 
     /// Whether the client has sent more without waiting for a reply.
     fn has_input(&mut self) -> bool {
+        self.has_pending_input()
+            || matches!(self.socket.read(&mut self.input).now_or_never(), Some(Ok(1..)))
+    }
+
+    /// Whether input has been read and not executed.
+    fn has_pending_input(&self) -> bool {
         self.ahead.is_some()
             || !self.input.is_empty()
             || self.parser.is_within_request()
-            || matches!(self.stream.read_buf(&mut self.input).now_or_never(), Some(Ok(1..)))
+            || self.socket.has_backlog()
     }
 
     fn push(&mut self, mut reply: Reply, memory: Option<Share>) {
@@ -387,48 +454,25 @@ impl Connection {
             reply = in_pipeline(reply);
         }
         self.face.count(&reply);
-        self.owed.extend(memory);
-        reply.write(self.session.protocol, &mut self.output);
+        self.socket.push(&reply, self.session.protocol, memory);
     }
 
     async fn flush_if_full(&mut self) -> Result<(), End> {
-        // The next command may wait for memory, so the replies before it must not hold any.
-        if self.output.len() >= FLUSH_BYTES || !self.owed.is_empty() {
-            Ok(self.flush().await?)
-        } else {
-            Ok(())
-        }
+        if self.socket.is_output_full() { self.flush().await } else { Ok(()) }
     }
 
-    /// Sends all replies. A client that does not take them is given up.
-    async fn flush(&mut self) -> io::Result<()> {
-        if self.output.is_empty() {
-            return Ok(());
-        }
-        let limits = self.face.frontend.limits();
-        let pause_max = limits.body_pause_max;
-        // Checked first, because the capacity no longer includes what has been written.
-        let is_large = self.output.capacity() > KEPT_OUTPUT_BYTES_MAX;
-        let mut pieces = (!self.owed.is_empty()).then(|| Pieces::of_response(limits));
-        while self.output.has_remaining() {
-            let write = self.stream.write_buf(&mut self.output);
-            let bytes = match &mut pieces {
-                Some(pieces) => {
-                    let written = pieces.next_piece(write, self.owed.first()).await;
-                    let bytes = written.ok_or(io::ErrorKind::TimedOut)??;
-                    pieces.note(bytes);
-                    bytes
-                }
-                None => timeout(pause_max, write).await??,
-            };
-            if bytes == 0 {
-                return Err(io::ErrorKind::WriteZero.into());
+    /// Sends all replies, and reads ahead while the client does not take them.
+    async fn flush(&mut self) -> Result<(), End> {
+        while !self.socket.send().await {
+            self.session.multi.abort_if_contended();
+            let is_stalled =
+                self.socket.stalled_for() >= self.face.frontend.limits().body_pause_max;
+            if self.socket.is_blocking_others() || (is_stalled && !self.has_pending_input()) {
+                return Err(End::Now);
             }
-        }
-        timeout(pause_max, self.stream.flush()).await??;
-        self.owed.clear();
-        if is_large {
-            self.output = BytesMut::new();
+            if let Some(cause) = self.cause_to_end().or(is_stalled.then_some(Cause::Stall)) {
+                return Err(End::Early(cause));
+            }
         }
         Ok(())
     }
@@ -441,14 +485,4 @@ fn operation_of(call: &Result<Call, Reply>) -> RedisOperation {
         Ok(Call::Scan(_) | Call::Size | Call::Names(_)) => RedisOperation::Scan,
         Ok(_) | Err(_) => RedisOperation::Other,
     }
-}
-
-/// Tells a client that must use an encrypted connection.
-pub async fn turn_away(mut stream: Stream, entrance: Entrance) {
-    let text: &[u8] = match entrance {
-        Entrance::Unencrypted => b"-ERR this node takes encrypted connections only: use TLS\r\n",
-        _ => b"-ERR max number of clients reached\r\n",
-    };
-    // The client is told or not; there is nobody else to tell.
-    let _ = timeout(FAREWELL, stream.write_all(text)).await;
 }

@@ -41,6 +41,18 @@ pub fn in_pipeline(reply: Reply) -> Reply {
     }
 }
 
+/// For a command of a pipeline that has ended early.
+pub fn not_executed(cause: &str) -> Reply {
+    Reply::Error(format!("{NOT_EXECUTED} {cause}"))
+}
+
+/// For a command that was still running when the node stopped.
+pub fn abandoned() -> Reply {
+    Reply::Error(format!(
+        "{UNKNOWN}: the command may have taken effect, or may still (the node is stopping)"
+    ))
+}
+
 /// The results of the parts of a split command, or one error that says how many parts were applied.
 pub fn all_parts<T>(results: Vec<Result<T, Reply>>) -> Result<Vec<T>, Reply> {
     let is_unknown =

@@ -6,9 +6,11 @@
 //! Invariants:
 //! - the commands of a connection run in order, as in Redis, unless [`Pipeline::Parallel`] is set;
 //! - no error makes a client repeat a pipeline of which a part has taken effect;
+//! - a pipeline that ends early gets a reply to each of its commands, as long as its client reads;
 //! - a write is retried only if it has certainly not taken effect;
 //! - an unknown outcome returns an error and keeps the connection open, because clients resend after a disconnect.
 
+mod backlog;
 mod commands;
 mod connection;
 mod cursors;
@@ -20,7 +22,9 @@ mod pipeline;
 mod serve;
 mod session;
 mod slots;
+mod socket;
 mod transactions;
+mod unexecuted;
 
 pub use pipeline::Pipeline;
 pub use serve::{RedisOptions, RedisServer, serve};

@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use kvapi::stream::Stream;
@@ -12,16 +12,18 @@ use kvredis::multi::CrossTag;
 use kvredis::{Database, Reply};
 use metrics::{Counter, Gauge, counter, gauge};
 use socket2::{SockRef, TcpKeepalive};
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::connection::{Connection, turn_away};
+use super::connection::Connection;
 use super::cursors::Cursors;
 use super::pipeline::Pipeline;
 use super::session::Session;
 use super::slots::{Place, Slots};
+use super::socket::LINGER;
 use crate::frontend::accept::{enter, farewell, pause_after};
 use crate::frontend::quotas::Quota;
 use crate::frontend::state::Frontend;
@@ -34,6 +36,11 @@ use crate::tls::Entrance;
 const RESERVE: usize = 16;
 /// Clients keep idle connections open for as long as they like. After this time they are asked whether they still live.
 const SILENCE_MAX: Duration = Duration::from_secs(300);
+/// Time that clients have to read their replies when the node stops, unless `drain_timeout` is longer. The node has to
+/// exit within ten seconds.
+const REPLIES_TIMEOUT: Duration = Duration::from_secs(6);
+/// Time to send the replies to the commands that have not finished within `drain_timeout`.
+const LAST_REPLIES_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The settings of the Redis frontend.
 #[derive(Clone, Debug, Default)]
@@ -62,6 +69,8 @@ pub struct RedisServer {
     commands: AtomicU64,
     errors: AtomicU64,
     started: Instant,
+    /// When the node has stopped accepting connections.
+    closed: OnceLock<Instant>,
     last_id: AtomicI64,
     answered: [Counter; 3],
     open: Gauge,
@@ -86,6 +95,7 @@ impl RedisServer {
             commands: AtomicU64::new(0),
             errors: AtomicU64::new(0),
             started: Instant::now(),
+            closed: OnceLock::new(),
             last_id: AtomicI64::new(0),
             answered: ["ok", "error", "failed"].map(answered),
             open: gauge!("ringkv_redis_connections"),
@@ -104,6 +114,11 @@ impl RedisServer {
             true if super::errors::is_failure(reply) => failed.increment(1),
             true => error.increment(1),
         }
+    }
+
+    /// Whether it is too late to start a command. Short pipelines can finish during the first third of `drain_timeout`.
+    pub(super) fn is_out_of_time(&self) -> bool {
+        self.closed.get().is_some_and(|at| at.elapsed() >= self.frontend.limits().drain_timeout / 3)
     }
 
     /// Whether the databases 1 to 15 are enabled.
@@ -174,9 +189,12 @@ pub async fn serve(listener: TcpListener, server: RedisServer, stop: watch::Rece
         }
     }
     drop(listener);
+    face.closed.get_or_init(Instant::now);
     close.send_replace(true);
     let all_ended = async { while tasks.join_next().await.is_some() {} };
-    if timeout(face.frontend.limits().drain_timeout, all_ended).await.is_err() {
+    let drain_timeout = face.frontend.limits().drain_timeout;
+    if timeout(REPLIES_TIMEOUT.max(drain_timeout + LAST_REPLIES_TIMEOUT), all_ended).await.is_err()
+    {
         tracing::info!("closed {} Redis connections that did not finish in time", tasks.len());
         tasks.shutdown().await;
     }
@@ -203,4 +221,14 @@ async fn connection(
         .run(closing)
         .await;
     open.decrement(1);
+}
+
+/// Rejects a connection that is over the limit, or that must use TLS.
+async fn turn_away(mut stream: Stream, entrance: Entrance) {
+    let text: &[u8] = match entrance {
+        Entrance::Unencrypted => b"-ERR this node takes encrypted connections only: use TLS\r\n",
+        _ => b"-ERR max number of clients reached\r\n",
+    };
+    // The connection ends either way.
+    let _ = timeout(LINGER, stream.write_all(text)).await;
 }

@@ -42,6 +42,17 @@ fn read_all(input: &str) -> Result<Vec<Request>, ProtocolError> {
 }
 
 #[test]
+fn dropped_requests_are_counted_and_hold_no_memory() {
+    let (mut parser, mut input) =
+        (Parser::new(LIMITS), BytesMut::from("*2\r\n$3\r\nGET\r\n$3\r\nk"));
+    assert_eq!((parser.next(&mut input), parser.held_bytes() > 0), (Ok(None), true));
+    parser.drop_all_requests();
+    assert_eq!(parser.held_bytes(), 0);
+    let rest = [&input[..], b"ey\r\n\r\nPING\r\n*0\r\n*1\r\n$4\r\nPING\r\n"];
+    assert_eq!(read(rest, parser).unwrap(), vec![Request::Dropped; 3]);
+}
+
+#[test]
 fn plain_text_is_a_request_as_well() {
     let input = "\r\nSET a 'b c'\r\n  get \"\\x41\\n\\\"\" 'it\\'s'  \nPING";
     let expected = [command(&["SET", "a", "b c"]), command(&["get", "A\n\"", "it's"])];

@@ -1,0 +1,119 @@
+//! Ends a pipeline early, with an error for each remaining command.
+//!
+//! Many clients send a whole pipeline again when its connection breaks. With a reply to every command, they do not.
+
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use kvredis::{Parser, Protocol, Reply};
+use tokio::task::yield_now;
+
+use super::errors::not_executed;
+use super::serve::RedisServer;
+use super::socket::Socket;
+
+/// The input that is parsed between two turns of other tasks.
+const INPUT_BYTES: usize = 64 << 10;
+/// A client that sends nothing for this long has sent its whole pipeline.
+const SILENCE: Duration = Duration::from_millis(500);
+/// A client that keeps sending after it has taken all replies is disconnected after this time.
+const SENDING_MAX: Duration = Duration::from_secs(2);
+
+/// Why a connection executes no more commands.
+#[derive(Clone, Copy, Debug)]
+pub enum Cause {
+    /// The backlog is full, and the client reads no replies.
+    Overflow,
+    /// The client neither sends nor reads.
+    Stall,
+    /// The node is stopping.
+    Shutdown,
+}
+
+impl Cause {
+    /// The reply to each remaining command. It is short, because there can be millions.
+    fn reply(self) -> Reply {
+        not_executed(match self {
+            Self::Overflow => "the pipeline exceeds the node's buffer",
+            Self::Stall => "earlier replies were not read",
+            Self::Shutdown => "the node is stopping",
+        })
+    }
+}
+
+/// The requests of a connection that will not be executed. Only their number is kept.
+pub struct Unexecuted {
+    /// None after a protocol error.
+    parser: Option<Parser>,
+    input: BytesMut,
+    count: u64,
+}
+
+impl Unexecuted {
+    /// `count` requests that have been parsed, and all that follow in the parser, the input and the socket.
+    pub fn new(mut parser: Parser, input: BytesMut, count: u64) -> Self {
+        parser.drop_all_requests();
+        let mut this = Self { parser: Some(parser), input, count };
+        this.parse();
+        // The old buffer may have the size of a large request.
+        this.input = BytesMut::from(&this.input[..]);
+        this
+    }
+
+    /// Replies to all requests, and closes the connection.
+    pub async fn reject(mut self, cause: Cause, socket: &mut Socket, server: &RedisServer) {
+        let (reply, timeout) = (cause.reply(), server.frontend.limits().idle_timeout);
+        let mut caught_up_at: Option<Instant> = None;
+        while !socket.is_broken() {
+            while socket.has_backlog() {
+                self.input.reserve(INPUT_BYTES.saturating_sub(self.input.len()));
+                socket.take_backlog(&mut self.input);
+                self.parse();
+                yield_now().await;
+            }
+            // The last reply leaves with the end of the connection. A client that has it would send its next command.
+            while self.count > 1 && !socket.is_output_full() {
+                self.reply(&reply, socket, server);
+            }
+            socket.transfer().await;
+            if socket.stalled_for() >= timeout || socket.is_blocking_others() {
+                return;
+            }
+            if socket.stalled_for() > Duration::ZERO {
+                caught_up_at = None;
+            } else if !socket.has_output() {
+                let is_endless =
+                    caught_up_at.get_or_insert_with(Instant::now).elapsed() >= SENDING_MAX;
+                let is_complete = !socket.has_backlog()
+                    && !self.parser.as_ref().is_some_and(Parser::is_within_request)
+                    && (self.count == 0 || socket.silent_for() >= SILENCE);
+                if self.count <= 1 && (is_complete || is_endless) {
+                    break;
+                }
+            }
+        }
+        if self.count > 0 {
+            self.reply(&reply, socket, server);
+        }
+        while !socket.send().await && socket.stalled_for() < timeout {}
+        socket.close().await;
+    }
+
+    fn reply(&mut self, reply: &Reply, socket: &mut Socket, server: &RedisServer) {
+        self.count -= 1;
+        server.count(reply);
+        // Errors are the same in both protocols.
+        socket.push(reply, Protocol::default(), None);
+    }
+
+    fn parse(&mut self) {
+        while let Some(parser) = &mut self.parser {
+            match parser.next(&mut self.input) {
+                Ok(Some(_)) => self.count += 1,
+                Ok(None) => return,
+                Err(_) => self.parser = None,
+            }
+        }
+        self.input.clear();
+    }
+}
