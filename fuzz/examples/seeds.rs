@@ -201,7 +201,7 @@ fn write_requests() -> io::Result<()> {
         after: Some(Bytes::from_static(b"key")),
         keys_max: 10,
         bytes_max: 1000,
-        keys_only: false,
+        ..KeyRange::default()
     };
     let cursor = EventCursor {
         partition,
@@ -216,7 +216,14 @@ fn write_requests() -> io::Result<()> {
         PeerRequest::AcceptFounding(state()),
         PeerRequest::Register(registration),
         PeerRequest::Cluster(ClusterCommand::Scrub { at_ms: 1 }),
-        PeerRequest::List { partitions: vec![partition], range },
+        PeerRequest::List {
+            partitions: vec![partition],
+            range: range.to_forward().expect("it has no upper bound"),
+        },
+        PeerRequest::ListRange {
+            partitions: vec![partition],
+            range: KeyRange { before: Some(Bytes::from_static(b"kz")), reverse: true, ..range },
+        },
         PeerRequest::KeepEvents { partition },
         PeerRequest::Events { cursors: vec![cursor] },
         PeerRequest::RateShares { asked: Default::default() },

@@ -19,7 +19,7 @@
 //! | 11 | leaders run Redis transactions and scripts, batches can check keys, and Redis databases can be enabled |
 //! | 12 | an idempotency key is the same with and without quotes |
 //! | 13 | nodes report their number of shards, and partitions sleep on all shards |
-//! | 14 | nodes under disk pressure ask leaders to truncate logs, membership commands are applied once, events are dated, and rollbacks reuse gates |
+//! | 14 | nodes under disk pressure ask leaders to truncate logs, membership commands are applied once, events are dated, rollbacks reuse gates, and scans have a direction and an upper bound |
 
 use std::fmt;
 
@@ -77,7 +77,8 @@ impl Level {
     /// The level since which nodes report their number of shards, and partitions sleep on all shards.
     pub const THIRTEENTH: Self = Self(13);
     /// The level since which nodes under disk pressure ask leaders to truncate logs, membership commands are applied
-    /// once, nodes report how fresh their events are, and a rollback can reuse its plan's checksum gate.
+    /// once, nodes report how fresh their events are, a rollback can reuse its plan's checksum gate, and scans have a
+    /// direction and an upper bound.
     pub const FAILURE_ISOLATION: Self = Self(14);
     /// The newest level that this program supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::FAILURE_ISOLATION;

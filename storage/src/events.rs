@@ -28,6 +28,7 @@ impl ReadPoint {
             to: keys::data(partition, generation, &to),
         };
         let mut iterator = self.browse(range, None);
+        iterator.seek_to_first();
         let mut events = Vec::new();
         while events.len() < events_max
             && let Some((key, value)) = iterator.item()

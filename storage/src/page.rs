@@ -1,4 +1,4 @@
-//! Pages of records in key order.
+//! Pages of records in ascending or descending key order.
 
 use std::time::Instant;
 
@@ -6,6 +6,7 @@ use bytes::Bytes;
 use kvcore::Generation;
 use kvcore::partition::RecordHead;
 use placement::PartitionId;
+use rocksdb::DBRawIterator;
 
 use super::error::StorageError;
 use super::keys::{self, DATA_PREFIX_BYTES, Family, KeyRange};
@@ -19,8 +20,12 @@ const SKIPPED_MAX: usize = 4096;
 pub struct PageRequest<'a> {
     /// Only keys that begin with this.
     pub prefix: &'a [u8],
-    /// Only keys after this one.
+    /// The exclusive lower bound.
     pub after: Option<&'a [u8]>,
+    /// The exclusive upper bound.
+    pub before: Option<&'a [u8]>,
+    /// Whether the page starts at the highest key and descends.
+    pub reverse: bool,
     /// At most so many records.
     pub records_max: usize,
     /// No further record once keys and records have so many bytes.
@@ -36,7 +41,7 @@ pub struct PageRequest<'a> {
 /// A page of records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// In the order of their keys.
+    /// In scan order.
     pub records: Vec<PageRecord>,
     /// Whether there is more after the last one.
     pub more: bool,
@@ -56,7 +61,7 @@ pub struct PageRecord {
 }
 
 impl ReadPoint {
-    /// Records of one installation in key order. May wait for the disk.
+    /// Records of one installation in scan order. May wait for the disk.
     ///
     /// # Errors
     /// [`StorageError`] when they cannot be read.
@@ -66,11 +71,19 @@ impl ReadPoint {
         generation: Generation,
         request: PageRequest<'_>,
     ) -> Result<Page, StorageError> {
-        let range = page_range(partition, generation, request.prefix, request.after);
+        let range = page_range(partition, generation, &request);
         if range.from >= range.to {
             return Ok(Page::default());
         }
         let mut iterator = self.browse(range, Some(request.deadline));
+        match request.reverse {
+            false => iterator.seek_to_first(),
+            true => iterator.seek_to_last(),
+        }
+        let advance = |iterator: &mut DBRawIterator<'_>| match request.reverse {
+            false => iterator.next(),
+            true => iterator.prev(),
+        };
         let mut page = Page::default();
         let (mut bytes, mut skipped, mut last) = (0, 0, Vec::new());
         while let Some((key, record)) = iterator.item() {
@@ -87,7 +100,7 @@ impl ReadPoint {
             key[DATA_PREFIX_BYTES..].clone_into(&mut last);
             if !head.is_live(request.clock_ms) {
                 skipped += 1;
-                iterator.next();
+                advance(&mut iterator);
                 continue;
             }
             let is_short = record.len() <= request.record_bytes_max;
@@ -95,7 +108,7 @@ impl ReadPoint {
             bytes += key.len() + record.as_ref().map_or(0, Bytes::len);
             let key = Bytes::copy_from_slice(&key[DATA_PREFIX_BYTES..]);
             page.records.push(PageRecord { key, head, record });
-            iterator.next();
+            advance(&mut iterator);
         }
         self.check_end(&iterator, "reading a page of records")?;
         page.last = (skipped + page.records.len() > 0).then(|| last.into());
@@ -106,9 +119,9 @@ impl ReadPoint {
 fn page_range(
     partition: PartitionId,
     generation: Generation,
-    prefix: &[u8],
-    after: Option<&[u8]>,
+    request: &PageRequest<'_>,
 ) -> KeyRange {
+    let PageRequest { prefix, after, before, .. } = *request;
     let mut range = keys::data_range(partition, generation);
     range.from.extend_from_slice(prefix);
     if let Some(after) = after {
@@ -122,6 +135,9 @@ fn page_range(
         if let Some(byte) = range.to.last_mut() {
             *byte += 1;
         }
+    }
+    if let Some(before) = before {
+        range.to = range.to.min(keys::data(partition, generation, before));
     }
     range
 }

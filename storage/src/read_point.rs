@@ -131,18 +131,16 @@ impl ReadPoint {
         iterator
     }
 
-    /// Looks at the first rows of a range, of which others will soon be wanted. Without the upper bound, the iterator
-    /// would walk over the tombstones of all partitions that follow. It fails if it needs the disk after `deadline`.
+    /// An iterator over a range that fills the block cache. The caller seeks to either end. Without the bounds, it would
+    /// walk over the tombstones of other partitions. It fails if it needs the disk after `deadline`.
     pub(super) fn browse(&self, range: KeyRange, deadline: Option<Instant>) -> DBRawIterator<'_> {
         let mut options = ReadOptions::default();
+        options.set_iterate_lower_bound(range.from);
         options.set_iterate_upper_bound(range.to);
         if let Some(deadline) = deadline {
             set_deadline(&mut options, deadline);
         }
-        let mut iterator =
-            self.snapshot.raw_iterator_cf_opt(self.database.family(Family::Data), options);
-        iterator.seek(range.from);
-        iterator
+        self.snapshot.raw_iterator_cf_opt(self.database.family(Family::Data), options)
     }
 
     /// A key's stored record. May wait for the disk.

@@ -89,8 +89,13 @@ impl PeerService for PeerCalls {
                 PeerAnswer::Done
             }),
             PeerRequest::List { partitions, range } => self.later(answerer, async move |store| {
-                answer(store.list(partitions, &range, deadline).await, PeerAnswer::Listed)
+                answer(store.list(partitions, &range.into(), deadline).await, PeerAnswer::Listed)
             }),
+            PeerRequest::ListRange { partitions, range } => {
+                self.later(answerer, async move |store| {
+                    answer(store.list(partitions, &range, deadline).await, PeerAnswer::Listed)
+                })
+            }
             PeerRequest::KeepEvents { partition } => self.later(answerer, async move |store| {
                 answer(store.keep_events(partition, deadline).await, PeerAnswer::from)
             }),

@@ -128,7 +128,14 @@ impl Keyspace<'_> {
         self.keys.require([Need::Read(&prefix)])?;
         // Only a whole record has the type.
         let (keys_max, keys_only) = (scan.count.min(PAGE_KEYS_MAX), scan.kind.is_none());
-        let range = KeyRange { prefix, after, keys_max, bytes_max: PAGE_BYTES_MAX, keys_only };
+        let range = KeyRange {
+            prefix,
+            after,
+            keys_max,
+            bytes_max: PAGE_BYTES_MAX,
+            keys_only,
+            ..KeyRange::default()
+        };
         let (order, deadline) = (ScanOrder::Partition, self.keys.options.deadline);
         let listed = frontend.service().list(range, order, Default::default(), deadline).await;
         let page = listed.map_err(|error| of_error(frontend, error))?;

@@ -3,6 +3,7 @@
 //! A page takes a key or two from each of thousands of partitions, and seeking costs far more than reading on. Rows are
 //! reused only while their partition has applied nothing since, so every page is as new as if it had been read afresh.
 
+use std::cmp::{Ordering, Reverse};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -69,12 +70,15 @@ struct Kept {
     memory: Permit,
 }
 
-/// The rows after a key that have been read so far.
+/// The rows between two keys that have been read so far.
 #[derive(Debug)]
 pub(super) struct Cursor {
     prefix: Bytes,
     keys_only: bool,
-    after: Option<Bytes>,
+    reverse: bool,
+    /// The exclusive bounds, in scan order. `start` moves with each page.
+    start: Option<Bytes>,
+    end: Option<Bytes>,
     rows: BTreeMap<Bytes, Row>,
     /// In the order of the parts.
     lanes: Vec<Lane>,
@@ -99,6 +103,7 @@ struct Lane {
     partition: PartitionId,
     /// The state that its rows are of; none if they have to be read again.
     read_at: Option<(Generation, LogIndex)>,
+    /// The keys of its rows, in scan order.
     keys: VecDeque<Bytes>,
     /// Records that the next read takes. It doubles while the partition does not change.
     records: usize,
@@ -110,17 +115,22 @@ impl Cursors {
         let partitions = || parts.iter().map(|part| part.partition);
         let fits = |cursor: &Cursor| {
             (&cursor.prefix, cursor.keys_only) == (&range.prefix, range.keys_only)
-                && cursor.after <= range.after
+                && (cursor.reverse, cursor.end.as_ref()) == (range.reverse, range.end())
+                && scan_order(range.reverse, cursor.start.as_ref(), range.start()).is_le()
                 && cursor.lanes.iter().map(|lane| lane.partition).eq(partitions())
         };
         let mut kept = self.lock();
         let fitting = kept.iter().enumerate().filter(|(_, it)| fits(&it.cursor));
-        let closest = fitting.max_by_key(|&(_, it)| &it.cursor.after).map(|(index, _)| index);
+        let starts = fitting.map(|(index, it)| (index, it.cursor.start.as_ref()));
+        let closest = starts.max_by(|one, other| scan_order(range.reverse, one.1, other.1));
+        let closest = closest.map(|(index, _)| index);
         let lane = |partition| Lane { partition, read_at: None, keys: VecDeque::new(), records: 0 };
         closest.and_then(|index| kept.remove(index)).map(|it| it.cursor).unwrap_or_else(|| Cursor {
             prefix: range.prefix.clone(),
             keys_only: range.keys_only,
-            after: None,
+            reverse: range.reverse,
+            start: None,
+            end: range.end().cloned(),
             rows: BTreeMap::new(),
             lanes: partitions().map(lane).collect(),
             bytes: 0,
@@ -180,7 +190,7 @@ impl Cursor {
     pub fn read(&mut self, reading: &Reading<'_>) -> Result<Found, Unreadable> {
         let Reading { point, parts, range, deadline, pool: _ } = *reading;
         let (keys_max, bytes_max) = reading.limits();
-        self.skip_through(range.after.as_ref());
+        self.skip_through(range.start());
         for (index, part) in parts.iter().enumerate() {
             let lane = &mut self.lanes[index];
             if lane.read_at != Some((part.generation, part.applied)) {
@@ -191,14 +201,16 @@ impl Cursor {
                     self.bytes -= self.rows.remove(&key).map_or(0, |row| row.bytes(&key));
                 }
                 lane.records = (2 * keys_max / parts.len()).max(RECORDS_MIN).min(keys_max.max(1));
-                self.fill(index, range.after.as_deref(), reading)?;
+                self.fill(index, range.start().map(|key| &key[..]), reading)?;
             }
         }
         let (mut listed, mut bytes, mut overdue) = (Listed::default(), 0, BTreeSet::new());
-        let mut last = range.after.clone();
+        let mut last = range.start().cloned();
         while listed.records.len() < keys_max && bytes < bytes_max {
             let mut horizon = None;
-            for (key, row) in self.rows.range_mut::<Bytes, _>(after(last.as_ref())) {
+            let mut rows = self.rows.range_mut::<Bytes, _>(beyond(range.reverse, last.as_ref()));
+            while let Some((key, row)) = if range.reverse { rows.next_back() } else { rows.next() }
+            {
                 let part = &parts[row.lane];
                 last = Some(key.clone());
                 if row.head.is_some_and(|head| !head.is_live(part.clock_ms.max(part.logged_ms))) {
@@ -221,27 +233,32 @@ impl Cursor {
             }
             self.fill(lane, last.as_deref(), reading)?;
         }
-        listed.more = self.rows.range::<Bytes, _>(after(last.as_ref())).next().is_some();
+        let rest = beyond(range.reverse, last.as_ref());
+        listed.more = self.rows.range::<Bytes, _>(rest).next().is_some();
         Ok(if overdue.is_empty() { Found::Listed(listed) } else { Found::Overdue(overdue) })
     }
 
     /// Forgets the rows that the listing has passed.
-    fn skip_through(&mut self, after: Option<&Bytes>) {
-        while let Some(first) = self.rows.first_entry().filter(|it| Some(it.key()) <= after) {
+    fn skip_through(&mut self, start: Option<&Bytes>) {
+        let reverse = self.reverse;
+        loop {
+            let first = if reverse { self.rows.last_entry() } else { self.rows.first_entry() };
+            let passed = first.filter(|it| scan_order(reverse, Some(it.key()), start).is_le());
+            let Some(first) = passed else { break };
             let (key, row) = first.remove_entry();
             self.bytes -= row.bytes(&key);
             let lane = &mut self.lanes[row.lane];
             lane.keys.pop_front();
             lane.read_at = lane.read_at.filter(|_| !row.is_horizon);
         }
-        self.after = after.cloned();
+        self.start = start.cloned();
     }
 
     /// Reads the next rows of a partition.
     fn fill(
         &mut self,
         index: usize,
-        after: Option<&[u8]>,
+        start: Option<&[u8]>,
         reading: &Reading<'_>,
     ) -> Result<(), Unreadable> {
         let (lane, part, lanes) =
@@ -252,9 +269,13 @@ impl Cursor {
             (false, 1) => (usize::MAX, reading.limits().1),
             (false, _) => (SHORT_RECORD_BYTES, (ahead_bytes / lanes).max(1)),
         };
+        let end = self.end.as_deref();
+        let (after, before) = if self.reverse { (end, start) } else { (start, end) };
         let request = PageRequest {
             prefix: &self.prefix,
             after,
+            before,
+            reverse: self.reverse,
             records_max: lane.records,
             bytes_max,
             record_bytes_max,
@@ -314,6 +335,13 @@ impl Row {
     }
 }
 
-fn after(key: Option<&Bytes>) -> (Bound<Bytes>, Bound<Bytes>) {
-    (key.cloned().map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)
+/// Compares two positions of a scan. `None` is its beginning, in either direction.
+fn scan_order(reverse: bool, one: Option<&Bytes>, other: Option<&Bytes>) -> Ordering {
+    if reverse { one.map(Reverse).cmp(&other.map(Reverse)) } else { one.cmp(&other) }
+}
+
+/// The keys that a scan reaches after a position.
+fn beyond(reverse: bool, position: Option<&Bytes>) -> (Bound<Bytes>, Bound<Bytes>) {
+    let start = position.cloned().map_or(Bound::Unbounded, Bound::Excluded);
+    if reverse { (Bound::Unbounded, start) } else { (start, Bound::Unbounded) }
 }

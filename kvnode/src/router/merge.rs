@@ -1,16 +1,17 @@
-//! Merges sorted scan results into one list in key order.
+//! Merges sorted scan results into one list in ascending or descending key order.
 
-use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
 /// Lists that are merged. `S` is where a list comes from, and `T` what stands beside each key.
 #[derive(Debug)]
 pub struct Merge<S, T> {
+    /// Whether the keys descend.
+    reverse: bool,
     lists: Vec<List<S, T>>,
     /// The first key of each list that has any.
-    heads: BinaryHeap<Reverse<(Bytes, usize)>>,
+    heads: BTreeSet<(Bytes, usize)>,
     /// Lists that are used up although there is more where they come from.
     used_up: Vec<(S, Option<Bytes>)>,
 }
@@ -33,18 +34,17 @@ pub enum Next<S, T> {
     End,
 }
 
-impl<S, T> Default for Merge<S, T> {
-    fn default() -> Self {
-        Self { lists: Vec::new(), heads: BinaryHeap::new(), used_up: Vec::new() }
-    }
-}
-
 impl<S, T> Merge<S, T> {
+    /// A merge of lists that ascend, or with `reverse`, descend.
+    pub fn new(reverse: bool) -> Self {
+        Self { reverse, lists: Vec::new(), heads: BTreeSet::new(), used_up: Vec::new() }
+    }
+
     /// Adds a list; `rest` says where there is more, and after which key.
     pub fn add(&mut self, items: Vec<(Bytes, T)>, rest: Option<(S, Option<Bytes>)>) {
         match items.first() {
             Some((key, _)) => {
-                self.heads.push(Reverse((key.clone(), self.lists.len())));
+                self.heads.insert((key.clone(), self.lists.len()));
                 self.lists.push(List { items: items.into(), rest });
             }
             None => self.used_up.extend(rest),
@@ -56,11 +56,14 @@ impl<S, T> Merge<S, T> {
         if let Some((from, after)) = self.used_up.pop() {
             return Next::Missing(from, after);
         }
-        let Some(Reverse((_, place))) = self.heads.pop() else { return Next::End };
+        let head = if self.reverse { self.heads.pop_last() } else { self.heads.pop_first() };
+        let Some((_, place)) = head else { return Next::End };
         let list = &mut self.lists[place];
         let (key, item) = list.items.pop_front().expect("it has a head");
         match list.items.front() {
-            Some((next, _)) => self.heads.push(Reverse((next.clone(), place))),
+            Some((next, _)) => {
+                self.heads.insert((next.clone(), place));
+            }
             None => self.used_up.extend(list.rest.take()),
         }
         Next::Item(key, item)
@@ -84,20 +87,23 @@ mod tests {
         fn all_keys_come_once_and_in_order(
             lists in vec(btree_set(any::<u16>(), 0..40), 0..8),
             share in 1_usize..5,
+            reverse in any::<bool>(),
         ) {
             // Each key belongs to one list alone.
             let of = |place: usize, key: u16| -> Bytes {
                 [&key.to_be_bytes()[..], &[u8::try_from(place).unwrap()]].concat().into()
             };
-            let lists: Vec<Vec<Bytes>> = (0..).zip(&lists)
+            let mut lists: Vec<Vec<Bytes>> = (0..).zip(&lists)
                 .map(|(place, keys)| keys.iter().map(|key| of(place, *key)).collect())
                 .collect();
-            let mut merge = Merge::default();
+            let order = |one: &Bytes, other: &Bytes| if reverse { other.cmp(one) } else { one.cmp(other) };
+            lists.iter_mut().for_each(|list| list.sort_by(order));
+            let mut merge = Merge::new(reverse);
             let fill = |merge: &mut Merge<usize, ()>, from: usize, after: Option<Bytes>| {
-                let left = lists[from].iter().filter(|key| after.as_ref().is_none_or(|it| *key > it));
-                let items: Vec<_> = left.take(share).map(|key| (key.clone(), ())).collect();
+                let mut left = lists[from].iter().filter(|key| after.as_ref().is_none_or(|it| order(key, it).is_gt()));
+                let items: Vec<_> = left.by_ref().take(share).map(|key| (key.clone(), ())).collect();
+                let more = left.next().is_some();
                 let last = items.last().map(|(key, ())| key.clone()).or(after);
-                let more = last < lists[from].last().cloned();
                 merge.add(items, more.then_some((from, last)));
             };
             (0..lists.len()).for_each(|from| fill(&mut merge, from, None));
@@ -110,7 +116,7 @@ mod tests {
                 }
             }
             let mut all = lists.concat();
-            all.sort();
+            all.sort_by(order);
             prop_assert_eq!(found, all);
             prop_assert!(!merge.has_more());
         }

@@ -1,4 +1,4 @@
-//! Listing keys: over all partitions in the order of the keys, or one partition after another.
+//! Scans in either direction: over all partitions in key order, or one partition after another.
 //!
 //! Every leader merges what its own partitions have; the node that was asked merges what the leaders answer. All is
 //! asked for in small shares and again where a share is used up, so that a page costs about what is on it.
@@ -138,14 +138,14 @@ impl Router {
         listing: &Listing<'_>,
     ) -> Result<KeyPage, RequestError> {
         let mut page = PageInMaking::new(&range);
-        let mut merge = Merge::default();
-        let mut wanted = Some((partitions, range.after.clone()));
+        let mut merge = Merge::new(range.reverse);
+        let mut wanted = Some((partitions, range.start().cloned()));
         loop {
-            if let Some((partitions, after)) = wanted.take() {
-                let range = KeyRange { after, ..page.rest(&range) };
+            if let Some((partitions, start)) = wanted.take() {
+                let range = page.rest(&range).with_start(start);
                 for (partitions, listed) in self.ask(partitions, &range, listing).await? {
                     let last = listed.records.last().map(|(key, _)| key.clone());
-                    let rest = listed.more.then(|| (partitions, last.or(range.after.clone())));
+                    let rest = listed.more.then(|| (partitions, last.or(range.start().cloned())));
                     merge.add(listed.records, rest);
                 }
             }
@@ -154,7 +154,7 @@ impl Router {
             }
             match merge.next() {
                 Next::Item(key, record) => page.add(key, record)?,
-                Next::Missing(partitions, after) => wanted = Some((partitions, after)),
+                Next::Missing(partitions, start) => wanted = Some((partitions, start)),
                 Next::End => return Ok(page.finish(false)),
             }
         }
@@ -167,14 +167,17 @@ impl Router {
         listing: &Listing<'_>,
     ) -> Result<KeyPage, RequestError> {
         let mut page = PageInMaking::new(&range);
-        let (mut after, mut is_begun) = (range.after.clone(), false);
-        if let Some(after) = &after {
+        if range.reverse {
+            partitions.reverse();
+        }
+        let (mut start, mut is_begun) = (range.start().cloned(), false);
+        if let Some(start) = &start {
             // The last key says how far the listing is.
-            let reached = self.partition_of(after)?;
-            partitions.retain(|partition| *partition >= reached);
+            let reached = self.partition_of(start)?;
+            partitions.retain(|it| if range.reverse { *it <= reached } else { *it >= reached });
             is_begun = partitions.first() == Some(&reached);
         }
-        after = after.filter(|_| is_begun);
+        start = start.filter(|_| is_begun);
         let at_once_max = match listing.is_large && !range.keys_only {
             true => LARGE_FETCH_BYTES_MAX / self.store.value_bytes_max.max(1),
             false => PARTITIONS_AT_ONCE_MAX,
@@ -185,14 +188,14 @@ impl Router {
             let now = &left[..at_once.min(left.len())];
             let share = page.rest(&range);
             let asked = now.iter().enumerate().map(|(place, partition)| {
-                let after = after.clone().filter(|_| place == 0);
+                let start = start.clone().filter(|_| place == 0);
                 let bytes_max = share.bytes_max / u32::try_from(now.len()).unwrap_or(u32::MAX);
-                let range = KeyRange { after, bytes_max, ..share.clone() };
+                let range = KeyRange { bytes_max, ..share.clone() }.with_start(start);
                 async move { self.list_one(*partition, &range, listing).await }
             });
             for (place, listed) in join_all(asked).await.into_iter().enumerate() {
                 let mut listed = listed?;
-                let mut reached = after.take();
+                let mut reached = start.take();
                 loop {
                     reached = listed.records.last().map(|(key, _)| key.clone()).or(reached);
                     for (key, record) in listed.records {
@@ -207,7 +210,7 @@ impl Router {
                     if !listed.more {
                         break;
                     }
-                    let range = KeyRange { after: reached.clone(), ..page.rest(&range) };
+                    let range = page.rest(&range).with_start(reached.clone());
                     listed = self.list_one(now[place], &range, listing).await?;
                 }
             }
@@ -331,7 +334,10 @@ impl Router {
         let answer = if node == self.node.id() {
             Ok(self.store.list(partitions, &range, deadline).await)
         } else {
-            let request = PeerRequest::List { partitions, range };
+            let request = match range.to_forward() {
+                Some(range) => PeerRequest::List { partitions, range },
+                None => PeerRequest::ListRange { partitions, range },
+            };
             self.peers.call(node, request, deadline).await.map(|answer| match answer {
                 PeerAnswer::Listed(listed) => Ok(listed),
                 other => Err(other.into_refusal()),
@@ -422,13 +428,7 @@ mod tests {
 
     #[test]
     fn a_last_record_without_room_is_on_the_next_page() {
-        let range = KeyRange {
-            prefix: Bytes::new(),
-            after: None,
-            keys_max: 10,
-            bytes_max: 1000,
-            keys_only: false,
-        };
+        let range = KeyRange { keys_max: 10, bytes_max: 1000, ..KeyRange::default() };
         let record = |bytes| {
             let value = vec![7; bytes].into();
             let version = Version(1);

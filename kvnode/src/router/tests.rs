@@ -385,8 +385,7 @@ async fn only_so_many_requests_keep_waiting_for_a_partition_without_a_leader() {
 async fn a_listing_that_times_out_after_queuing_does_not_blame_the_leader() {
     let setup = setup([Script::default(), Script::default(), Script::default()]).await;
     let (router, skipped) = (&setup.router, BTreeSet::new());
-    let (prefix, after) = (Bytes::new(), None);
-    let range = KeyRange { prefix, after, keys_max: 1, bytes_max: 1, keys_only: true };
+    let range = KeyRange { keys_max: 1, bytes_max: 1, keys_only: true, ..KeyRange::default() };
     let list = |time| router.list(range.clone(), ScanOrder::Key, &skipped, Instant::now() + time);
     let error = list(Duration::ZERO).await.unwrap_err();
     assert!(matches!(error, RequestError::NoLeader { .. }), "{error:?}");

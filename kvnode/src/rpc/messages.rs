@@ -21,7 +21,7 @@ use thiserror::Error;
 
 use super::compaction::{CompactionCall, CompactionReport};
 use super::events::{Confirmation, EventCursor, EventsFound, Kept};
-use super::listing::{KeyRange, Listed};
+use super::listing::{ForwardRange, KeyRange, Listed};
 use super::timings::WriteTimings;
 use crate::observability::hot_keys::HottestKeys;
 use crate::observability::traffic::{History, StepNumber};
@@ -97,7 +97,7 @@ pub enum PeerRequest {
         /// The partitions.
         partitions: Vec<PartitionId>,
         /// Which keys.
-        range: KeyRange,
+        range: ForwardRange,
     },
     /// Have a partition keep its events; executed if the receiver leads it. Since feature level 4.
     KeepEvents {
@@ -151,6 +151,13 @@ pub enum PeerRequest {
     FindLeaders {
         /// The partitions.
         partitions: Vec<PartitionId>,
+    },
+    /// As [`PeerRequest::List`], in reverse or with an upper bound. Since feature level 14.
+    ListRange {
+        /// The partitions.
+        partitions: Vec<PartitionId>,
+        /// Which keys.
+        range: KeyRange,
     },
 }
 
@@ -358,10 +365,8 @@ impl PeerRequest {
                 Self::ReplaceData { partitions } | Self::FindLeaders { partitions } => {
                     4 * partitions.len()
                 }
-                Self::List { partitions, range } => {
-                    let after = range.after.as_ref().map_or(0, Bytes::len);
-                    4 * partitions.len() + range.prefix.len() + after
-                }
+                Self::List { partitions, range } => 4 * partitions.len() + range.size(),
+                Self::ListRange { partitions, range } => 4 * partitions.len() + range.size(),
                 Self::Events { cursors } => 28 * cursors.len(),
                 Self::RateShares { asked } => rates_size(asked),
             }

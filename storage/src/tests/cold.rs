@@ -134,6 +134,59 @@ fn iterators_walk_over_no_tombstones_beyond_their_range() {
 }
 
 #[test]
+fn a_page_in_either_direction_steps_only_over_the_tombstones_within_its_bounds() {
+    let mut fixture = Fixture::new();
+    let name = |prefix: &[u8], number| [prefix, &key(number)].concat();
+    let generations = [(0, b"b"), (1, b"a"), (1, b"b"), (1, b"c"), (2, b"b")];
+    for (generation, prefix) in generations {
+        fixture.write((0..3000).map(|it| delete(generation, &name(prefix, it))).collect());
+    }
+    fixture.write((1000..2000).map(|it| put(1, &name(b"b", it), record(1, b"v"))).collect());
+    let (after, before) = (name(b"b", 899), name(b"b", 2100));
+    let point = fixture.database.read_point();
+    // Unlike the counters of skipped keys, these mean the same in both directions.
+    for (reverse, step) in
+        [(false, PerfMetric::NextOnMemtableCount), (true, PerfMetric::PrevOnMemtableCount)]
+    {
+        let check = |request: PageRequest<'_>, records: usize, steps_max: u64| {
+            let request = PageRequest { reverse, ..request };
+            let page = || point.page(PARTITION, Generation(1), request).unwrap();
+            let steps = counted(step, || assert_eq!(page().records.len(), records));
+            println!("reverse={reverse}: {steps} steps for {records} records");
+            assert!((records as u64..=steps_max + 5).contains(&steps), "{steps}: {request:?}");
+        };
+        let bounded = PageRequest { after: Some(&after), before: Some(&before), ..page_of(b"") };
+        // Each record has a tombstone beneath it.
+        check(PageRequest { records_max: 10, ..bounded }, 10, 100 + 2 * 10);
+        check(bounded, 1000, 200 + 2 * 1000);
+        check(page_of(b"b"), 1000, 2000 + 2 * 1000);
+        check(page_of(b""), 1000, 8000 + 2 * 1000);
+    }
+}
+
+#[test]
+fn a_reverse_page_skips_thousands_of_expired_records_and_says_where_to_continue() {
+    let mut fixture = Fixture::new();
+    let expiring = |at_ms| {
+        let record = Record::decode(record(1, b"v")).unwrap();
+        Record { expires_at_ms: Some(at_ms), ..record }.encode()
+    };
+    fixture.write(
+        (0..5000).map(|it| put(1, &key(it), expiring(if it == 0 { 11 } else { 10 }))).collect(),
+    );
+    let point = fixture.database.read_point();
+    let page = |before: Option<&[u8]>| {
+        let request = PageRequest { before, reverse: true, clock_ms: 10, ..page_of(b"") };
+        point.page(PARTITION, Generation(1), request).unwrap()
+    };
+    let first = page(None);
+    assert_eq!((first.records.len(), first.more), (0, true));
+    let second = page(first.last.as_deref());
+    let keys: Vec<_> = second.records.iter().map(|it| it.key.to_vec()).collect();
+    assert_eq!((keys, second.more), (vec![key(0)], false));
+}
+
+#[test]
 fn a_page_skips_thousands_of_expired_records_and_says_where_to_continue() {
     let mut fixture = Fixture::new();
     let expiring = |at_ms| {

@@ -68,6 +68,44 @@ fn pages_follow_each_other_in_key_order() {
 }
 
 #[test]
+fn both_bounds_are_exclusive_in_both_directions() {
+    let mut fixture = Fixture::with_replica(1);
+    let keys: [&[u8]; 8] = [b"", b"a", b"a\0", b"a\xff", b"a\xff\xff", b"b", b"\xff", b"\xff\xff"];
+    for key in keys {
+        fixture.put(1, key, record(1, key));
+        fixture.put(0, key, record(2, b"the previous generation"));
+        fixture.put(2, key, record(2, b"the next generation"));
+    }
+    let bounds: Vec<Option<&[u8]>> =
+        keys.into_iter().chain([&b"am"[..]]).map(Some).chain([None]).collect();
+    let ranges: Vec<_> =
+        bounds.iter().flat_map(|after| bounds.iter().map(|before| (*after, *before))).collect();
+    for source in ["memtable", "file"] {
+        let point = fixture.database.read_point();
+        for prefix in keys {
+            for &(after, before) in &ranges {
+                let mut expected = keys.to_vec();
+                expected.retain(|key| {
+                    key.starts_with(prefix)
+                        && after.is_none_or(|after| *key > after)
+                        && before.is_none_or(|before| *key < before)
+                });
+                for reverse in [false, true] {
+                    let request =
+                        PageRequest { after, before, reverse, records_max: 3, ..page_of(prefix) };
+                    let page = point.page(PARTITION, Generation(1), request).unwrap();
+                    let found: Vec<&[u8]> = page.records.iter().map(|it| &it.key[..]).collect();
+                    assert_eq!(found, expected[..expected.len().min(3)], "{source}: {request:?}");
+                    assert_eq!(page.more, expected.len() > 3, "{source}: {request:?}");
+                    expected.reverse();
+                }
+            }
+        }
+        fixture.flush();
+    }
+}
+
+#[test]
 fn a_read_point_does_not_see_later_writes() {
     let mut fixture = Fixture::with_replica(1);
     fixture.put(1, b"k", record(1, b"before"));

@@ -278,6 +278,8 @@ pub fn page_of(prefix: &[u8]) -> PageRequest<'_> {
     PageRequest {
         prefix,
         after: None,
+        before: None,
+        reverse: false,
         records_max: 1000,
         bytes_max: usize::MAX,
         record_bytes_max: usize::MAX,

@@ -19,7 +19,8 @@ pub async fn require_unused(app: &App, deadline: Instant) -> Result<(), Refusal>
     }
     let first_key = |database: Database| {
         let (prefix, bytes_max) = (database.prefix(), PAGE_BYTES_MAX);
-        let range = KeyRange { prefix, after: None, keys_max: 1, bytes_max, keys_only: true };
+        let range =
+            KeyRange { prefix, keys_max: 1, bytes_max, keys_only: true, ..KeyRange::default() };
         app.service().list(range, ScanOrder::Partition, Default::default(), deadline)
     };
     let pages = try_join_all(Database::with_prefixes().map(first_key)).await;

@@ -14,7 +14,7 @@ use kvapi::scan::{
 use kvapi::schemas::Base64;
 use kvcore::Level;
 use kvcore::partition::{Limits, Record};
-use placement::PartitionId;
+use placement::{PartitionId, key_tag};
 use serde::Deserialize;
 use utoipa::IntoParams;
 
@@ -41,19 +41,29 @@ pub struct ScanParams {
     /// The prefix in base64.
     #[param(value_type = Option<Base64>, inline)]
     prefix_b64: Option<String>,
-    /// Only keys after this key. Pass `next` from the previous page.
+    /// Exclusive lower bound. To continue a forward scan, pass `next` from the previous page.
     #[param(max_length = 4096)]
     after: Option<String>,
     /// `after` in base64.
     #[param(value_type = Option<Base64>, inline)]
     after_b64: Option<String>,
+    /// Exclusive upper bound. To continue a reverse scan, pass `next` from the previous page.
+    #[param(max_length = 4096)]
+    before: Option<String>,
+    /// `before` in base64.
+    #[param(value_type = Option<Base64>, inline)]
+    before_b64: Option<String>,
+    /// List the keys in descending order. `after` remains the lower bound, and `before` the upper bound.
+    #[serde(default)]
+    reverse: bool,
     /// Maximum number of keys per page (default: 100).
     #[param(minimum = 1, maximum = 1000)]
     limit: Option<u32>,
     /// Omit the values.
     #[serde(default)]
     keys_only: bool,
-    /// `key` sorts by key. `partition` lists one partition after another, which is cheaper.
+    /// `key` sorts by key. `partition` lists one partition after another, which is cheaper. Unless the prefix contains a
+    /// tag, the bound that takes `next` is then a position in that sequence, so pass nothing but `next` in it.
     #[serde(default)]
     #[param(inline)]
     order: ScanOrder,
@@ -65,7 +75,8 @@ pub struct ScanParams {
 /// List keys and their values, one page at a time.
 ///
 /// Each partition's part of a page is read linearizably. Keys that are not modified during the scan appear exactly
-/// once. If the prefix contains a complete tag, such as `{user7}`, only one partition is read.
+/// once. If the prefix contains a complete tag, such as `{user7}`, only one partition is read. `reverse` and `before`
+/// need feature level 14.
 #[utoipa::path(
     get,
     path = SCAN_PATH,
@@ -88,13 +99,20 @@ pub async fn scan(
     let range = KeyRange {
         prefix: key_of(params.prefix, params.prefix_b64, "prefix")?.unwrap_or_default(),
         after: key_of(params.after, params.after_b64, "after")?,
+        before: key_of(params.before, params.before_b64, "before")?,
+        reverse: params.reverse,
         keys_max,
         bytes_max: PAGE_BYTES_MAX,
         keys_only: params.keys_only,
     };
     caller.require(Need::Read(&range.prefix))?;
+    if range.reverse || range.before.is_some() {
+        app.require_level(Level::FAILURE_ISOLATION, "a scan with `reverse` or `before`")?;
+    }
     let skipped = params.skip_partitions.as_deref().map(partitions_of).transpose()?;
-    let (order, skipped) = (params.order, skipped.unwrap_or_default());
+    let skipped = skipped.unwrap_or_default();
+    // A tag has one partition, so its bounds are never positions among partitions.
+    let order = if key_tag(&range.prefix).is_some() { ScanOrder::Key } else { params.order };
     let quota = &app.quotas_of(&extensions).answers;
     let memory = ResponseMemory::new(quota, app.limits(), 1, deadline);
     let read = || app.service().list(range.clone(), order, skipped.clone(), deadline);

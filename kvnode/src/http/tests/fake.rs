@@ -224,11 +224,17 @@ impl KeyService for Fake {
             self.fail(&range.prefix, RequestOptions { direct: false, deadline: Instant::now() })?;
             let keys: Vec<Bytes> =
                 self.store.lock().unwrap().rows.records.keys().cloned().collect();
-            let is_after = |key: &Bytes| range.after.as_ref().is_none_or(|after| key > after);
+            let is_within = |key: &Bytes| {
+                range.after.as_ref().is_none_or(|after| key > after)
+                    && range.before.as_ref().is_none_or(|before| key < before)
+            };
             let wanted =
-                keys.into_iter().filter(|it| it.starts_with(&range.prefix) && is_after(it));
+                keys.into_iter().filter(|it| it.starts_with(&range.prefix) && is_within(it));
             let mut records: Vec<_> =
                 wanted.filter_map(|key| self.record(&key).map(|record| (key, record))).collect();
+            if range.reverse {
+                records.reverse();
+            }
             let keys_max = range.keys_max as usize;
             let more = records.len() > keys_max;
             records.truncate(keys_max);

@@ -26,6 +26,13 @@ async fn a_page_says_where_the_next_one_begins() {
     assert_eq!(page, json!({"items": [{"key_b64": "Yv8=", "version": 4}]}));
     let (_, page) = list(&mut connection, "?prefix_b64=Yg&after_b64=Yv8").await;
     assert_eq!(page, json!({"items": []}));
+
+    let (_, page) = list(&mut connection, "?reverse=true&limit=1&keys_only=true").await;
+    assert_eq!(page, json!({"items": [{"key_b64": "Yv8=", "version": 4}], "next_b64": "Yv8="}));
+    let (_, page) = list(&mut connection, "?reverse=true&before_b64=Yv8&limit=1").await;
+    assert_eq!(page, json!({"items": [item("b/2", 3)], "next": "b/2"}));
+    let (_, page) = list(&mut connection, "?reverse=true&before=b%2F2&after=a").await;
+    assert_eq!(page, json!({"items": [item("b/1", 2)]}));
 }
 
 #[tokio::test]
@@ -42,6 +49,10 @@ async fn what_a_listing_cannot_mean_is_refused() {
         "?consistency=stale",
         "?prefix=a&prefix_b64=YQ",
         "?after_b64=*",
+        "?before_b64=*",
+        "?before=a&before_b64=YQ",
+        "?reverse=perhaps",
+        &format!("?before={long}"),
         "?prefix=%f",
         "?prefix=%ff",
         &format!("?prefix={long}"),
