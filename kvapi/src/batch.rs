@@ -46,7 +46,8 @@ pub struct BatchRequest {
     #[serde(deserialize_with = "bounded")]
     #[schema(max_items = 1000)]
     pub ops: Vec<BatchOp>,
-    /// Apply all operations or none. The keys must share a tag, such as `{user7}`.
+    /// Apply all operations in one step, or none. The keys must share a tag, such as `{user7}`. Without it, a batch
+    /// promises nothing across keys, even within a tag: no order, no all-or-nothing, and no snapshot for reads.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub atomic: bool,
 }

@@ -18,7 +18,9 @@ pub struct Args {
     /// File with JSON operations such as {"op":"put","key":"k","value":"v"}: one per line, in an
     /// array, or as the body of POST /v1/batch. Use - for standard input.
     file: PathBuf,
-    /// Apply all operations or none. All keys must have the same {tag}.
+    /// Apply all operations in one step, or none. All keys must have the same {tag}. Without this
+    /// flag, nothing is promised across keys: operations on different keys run in any order, some
+    /// can fail while others are applied, and reads are not a snapshot.
     #[arg(long)]
     atomic: bool,
 }

@@ -71,9 +71,13 @@ impl FromRequest<Arc<App>> for Batch {
 
 /// Execute a batch of operations.
 ///
-/// Operations on the same key run in order. Each operation has its own result. If `atomic` is set, all keys must share
-/// a tag, and either all operations are applied or none. With an `Idempotency-Key`, each operation is identified by its
-/// index in the batch.
+/// Operations on the same key run in order. Each operation has its own result.
+///
+/// Without `atomic`, a batch promises nothing across keys, even within a tag: operations run in any order, some can fail
+/// while others are applied, other clients can see a part of the writes, and the reads are not a snapshot. If `atomic` is
+/// set, all keys must share a tag, and the batch is one step: either all operations are applied or none.
+///
+/// With an `Idempotency-Key`, each operation is identified by its index in the batch.
 #[utoipa::path(
     post,
     path = BATCH_PATH,
