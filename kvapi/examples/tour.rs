@@ -8,8 +8,9 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use kvapi::batch::{BatchOp, BatchRequest, OpKind};
 use kvapi::{
-    Client, ClientError, ClientOptions, Endpoint, GetOptions, IncrementOptions, Precondition,
-    ProblemCode, PutOptions, ScanOptions, Ttl, WatchOptions, Watched,
+    Client, ClientError, ClientOptions, Endpoint, GetOptions, IdempotencyKey, IncrementOptions,
+    Precondition, PutOptions, Scan, ScanOptions, Ttl, Update, Updated, Value, WatchOptions,
+    Watched,
 };
 
 // ANCHOR: connect
@@ -30,24 +31,13 @@ async fn write_and_read(client: &Client) -> Result<(), ClientError> {
 // ANCHOR_END: write
 
 // ANCHOR: condition
-async fn take_a_seat(client: &Client) -> Result<u32, Box<dyn Error>> {
-    loop {
-        let seats = client.get(b"seats", GetOptions::default()).await?.into_value();
-        let seats = seats.ok_or("nothing is for sale")?;
-        let left =
-            str::from_utf8(&seats.bytes)?.parse::<u32>()?.checked_sub(1).ok_or("sold out")?;
-        let if_unchanged =
-            PutOptions { precondition: Precondition::Version(seats.version), ..Default::default() };
-        match client.put(b"seats", left.to_string().into(), &if_unchanged).await {
-            Ok(_) => return Ok(left),
-            Err(error) if is_condition_false(&error) => {} // somebody else was faster
-            Err(error) => return Err(error.into()),
-        }
-    }
-}
-
-fn is_condition_false(error: &ClientError) -> bool {
-    error.problem().is_some_and(|problem| problem.code == ProblemCode::PreconditionFailed)
+async fn take_a_seat(client: &Client) -> Result<Updated, Box<dyn Error>> {
+    let take = |seats: Option<&Value>| {
+        let seats: u32 = str::from_utf8(&seats.ok_or("nothing is for sale")?.bytes)?.parse()?;
+        let left = seats.checked_sub(1).ok_or("sold out")?;
+        Ok(Update::Put(left.to_string().into()))
+    };
+    client.try_update(b"seats", take).await
 }
 // ANCHOR_END: condition
 
@@ -94,6 +84,19 @@ async fn list(client: &Client) -> Result<(), ClientError> {
 }
 // ANCHOR_END: scan
 
+// ANCHOR: range
+async fn newest_orders(client: &Client) -> Result<Vec<kvapi::ListedKey>, ClientError> {
+    client.scan_range(Scan::prefix("{ada}/order/").reverse(true).limit(2)).try_collect().await
+}
+// ANCHOR_END: range
+
+// ANCHOR: idempotent
+async fn count_once(client: &Client) -> Result<i64, ClientError> {
+    let order = client.with_idempotency_key(IdempotencyKey::new("order-4711")?);
+    Ok(order.increment(b"orders", 1, &IncrementOptions::default()).await?.0)
+}
+// ANCHOR_END: idempotent
+
 // ANCHOR: watch
 async fn watch(client: &Client) -> Result<(), ClientError> {
     let options = WatchOptions { prefix: "fruit/".into(), ..Default::default() };
@@ -130,13 +133,19 @@ pub async fn run(nodes: &str) -> Result<(), Box<dyn Error>> {
     let client = connect(nodes).await?;
     write_and_read(&client).await?;
     client.put(b"seats", "5".into(), &PutOptions::default()).await?;
-    assert_eq!(take_a_seat(&client).await?, 4);
+    assert_eq!(take_a_seat(&client).await?.value, Some("4".into()));
     log_in(&client).await?;
     client.delete(b"views", Precondition::None).await?;
     count(&client).await?;
     client.delete(b"{bakery}/order/1", Precondition::None).await?;
     order(&client).await?;
     list(&client).await?;
+    for key in ["{ada}/order/1", "{ada}/order/2", "{ada}/order/3", "{ada}/order/4"] {
+        client.put(key.as_bytes(), "a cake".into(), &PutOptions::default()).await?;
+    }
+    let newest = newest_orders(&client).await?;
+    assert!(newest.iter().map(|it| &it.key).eq(["{ada}/order/4", "{ada}/order/3"]));
+    assert_eq!(count_once(&client).await?, count_once(&client).await?);
     watch(&client).await?;
     work_alone(&client).await?;
     Ok(())

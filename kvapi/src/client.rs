@@ -24,11 +24,15 @@ mod contents;
 mod error;
 mod error_kind;
 mod exchange;
+mod head;
+mod idempotency;
 mod near;
 mod operations;
 mod pool;
+mod range;
 mod scan;
 mod security;
+mod update;
 mod watch;
 mod watch_status;
 mod writes;
@@ -50,11 +54,15 @@ pub use contents::Contents;
 pub use endpoint::{Endpoint, EndpointError, Scheme};
 pub use error::ClientError;
 pub use error_kind::ErrorKind;
+pub use head::KeyInfo;
+pub use idempotency::IdempotencyKey;
 pub use near::NearCacheOptions;
 pub use operations::RING_PATH;
+pub use range::Scan;
 pub use routes::RouteTable;
 pub use scan::{ListedKey, ScanOptions};
 pub use security::{ClientCredentials, Security, SecurityError};
+pub use update::{Update, Updated};
 pub use watch::{Watch, WatchOptions, Watched};
 pub use watch_status::WatchStatus;
 
@@ -149,6 +157,15 @@ pub struct IncrementOptions {
     pub ttl: Option<Ttl>,
 }
 
+/// Options of an append.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AppendOptions {
+    /// The condition of a write, evaluated atomically when the write is applied.
+    pub precondition: Precondition,
+    /// Content type to store, if the key does not exist yet.
+    pub content_type: Option<String>,
+}
+
 /// Metadata of every response about a key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AnswerMeta {
@@ -205,7 +222,7 @@ impl GetAnswer {
 pub struct WriteAnswer {
     /// The key's new version; `None` for a delete.
     pub version: Option<u64>,
-    /// Whether the response is replayed from an earlier attempt of the same call.
+    /// Whether the response is replayed from an earlier attempt with the same idempotency key.
     pub is_repeat: bool,
     /// Response metadata.
     pub meta: AnswerMeta,
@@ -217,6 +234,9 @@ pub struct Client {
     shared: Arc<Shared>,
     claim: Option<Claim>,
     pinned: Option<History>,
+    deadline: Duration,
+    idempotency_key: Option<Arc<IdempotencyKey>>,
+    versions: Option<Arc<[u64]>>,
 }
 
 #[derive(Debug)]
@@ -252,6 +272,7 @@ impl Client {
     /// [`Client::refresh`] or a response provides a ring.
     pub fn new(endpoints: &[Endpoint], options: ClientOptions) -> Self {
         assert!(!endpoints.is_empty(), "a client needs at least one endpoint");
+        let deadline = options.deadline;
         let shared = Shared {
             near: options.near_cache.map(NearCache::new),
             endpoints: endpoints.to_vec(),
@@ -262,7 +283,57 @@ impl Client {
             refreshing: AtomicBool::new(false),
             are_writes_remembered: AtomicBool::new(true),
         };
-        Self { shared: Arc::new(shared), claim: None, pinned: None }
+        Self {
+            shared: Arc::new(shared),
+            claim: None,
+            pinned: None,
+            deadline,
+            idempotency_key: None,
+            versions: None,
+        }
+    }
+
+    /// Returns a handle with another [`ClientOptions::deadline`].
+    #[must_use]
+    pub fn with_deadline(&self, deadline: Duration) -> Self {
+        Self { deadline, ..self.clone() }
+    }
+
+    /// Returns a handle that sends this idempotency key with its puts, deletes, increments, appends, touches and batches.
+    ///
+    /// After [`ClientError::Unknown`] or a crash, repeat the same write with the same idempotency key, from any client
+    /// and within the key's window. The write is applied once, and the repeat returns the original result. Any other
+    /// error covers only the call that returns it.
+    ///
+    /// The scope of an idempotency key is the key written, or the tag of an atomic batch. A different write in that scope
+    /// fails with [`ProblemCode::IdempotencyKeyReused`], so create a handle for each write.
+    ///
+    /// [`ProblemCode::IdempotencyKeyReused`]: crate::ProblemCode::IdempotencyKeyReused
+    #[must_use]
+    pub fn with_idempotency_key(&self, key: IdempotencyKey) -> Self {
+        Self { idempotency_key: Some(Arc::new(key)), ..self.clone() }
+    }
+
+    /// Returns a handle whose single-key reads and writes require one of these 1 to 16 versions (`If-Match`). Another
+    /// version fails with [`ProblemCode::PreconditionFailed`]. A write cannot also have a [`Precondition`].
+    ///
+    /// [`ProblemCode::PreconditionFailed`]: crate::ProblemCode::PreconditionFailed
+    #[must_use]
+    pub fn if_version_in(&self, versions: &[u64]) -> Self {
+        Self { versions: Some(versions.into()), ..self.clone() }
+    }
+
+    /// Adds the `If-Match` header of [`Client::if_version_in`].
+    fn add_versions(&self, headers: &mut http::HeaderMap) -> Result<(), ClientError> {
+        let Some(versions) = &self.versions else { return Ok(()) };
+        if versions.is_empty() {
+            let reason = "`if_version_in` needs at least one version".to_owned();
+            return Err(ClientError::Argument { reason });
+        }
+        let tags: Vec<String> = versions.iter().copied().map(crate::headers::etag).collect();
+        let tags = tags.join(", ").try_into().expect("digits and quotes are legal in headers");
+        headers.insert(http::header::IF_MATCH, tags);
+        Ok(())
     }
 
     /// Returns a handle whose writes are rejected once this claim is no longer valid.

@@ -44,10 +44,11 @@ pub use admin::{
     TransferRequest,
 };
 pub use client::{
-    AnswerMeta, Client, ClientCredentials, ClientError, ClientOptions, Endpoint, EndpointError,
-    ErrorKind, GetAnswer, GetOptions, IncrementOptions, ListedKey, NearCacheOptions, PutOptions,
-    RouteTable, Routing, ScanOptions, Scheme, Security, SecurityError, Value, Watch, WatchOptions,
-    WatchStatus, Watched, WriteAnswer,
+    AnswerMeta, AppendOptions, Client, ClientCredentials, ClientError, ClientOptions, Endpoint,
+    EndpointError, ErrorKind, GetAnswer, GetOptions, IdempotencyKey, IncrementOptions, KeyInfo,
+    ListedKey, NearCacheOptions, PutOptions, RouteTable, Routing, Scan, ScanOptions, Scheme,
+    Security, SecurityError, Update, Updated, Value, Watch, WatchOptions, WatchStatus, Watched,
+    WriteAnswer,
 };
 pub use headers::{
     ConditionError, Consistency, KnownVersions, Precondition, ReadCondition, RouteMode,

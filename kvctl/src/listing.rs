@@ -1,7 +1,6 @@
 //! Lists keys for `scan` and `export`, optionally without the partitions that are unavailable.
 
-use bytes::Bytes;
-use kvapi::{Client, ListedKey, ProblemCode, ScanOptions};
+use kvapi::{Client, ListedKey, ProblemCode, Scan};
 use placement::PartitionId;
 
 use crate::exit::Failure;
@@ -11,8 +10,7 @@ use crate::output;
 #[derive(Debug)]
 pub struct Listing {
     client: Client,
-    /// The next page, unless the last one has been fetched.
-    options: Option<ScanOptions>,
+    scan: Scan,
     page: std::vec::IntoIter<ListedKey>,
     /// The partitions that are left out; `None` if none may be.
     missing: Option<Vec<PartitionId>>,
@@ -20,14 +18,14 @@ pub struct Listing {
 
 impl Listing {
     /// With `partial`, partitions without a leader are left out, and [`Listing::warn_of_missing`] names them.
-    pub async fn begin(client: Client, options: ScanOptions, partial: bool) -> Self {
+    pub async fn begin(client: Client, scan: Scan, partial: bool) -> Self {
         let mut missing = None;
         if partial {
             // This saves a timeout for each partition, but the token may not allow it.
             let status = client.status().await;
             missing = Some(status.map(|it| it.availability.without_majority).unwrap_or_default());
         }
-        Self { client, options: Some(options), page: Vec::new().into_iter(), missing }
+        Self { client, scan, page: Vec::new().into_iter(), missing }
     }
 
     /// The next key.
@@ -36,10 +34,8 @@ impl Listing {
             if let Some(key) = self.page.next() {
                 return Ok(Some(key));
             }
-            let Some(options) = self.options.take() else { return Ok(None) };
-            let (keys, next) = self.fetch(&options).await?;
+            let Some(keys) = self.fetch().await? else { return Ok(None) };
             self.page = keys.into_iter();
-            self.options = next.map(|after| ScanOptions { after: Some(after), ..options });
         }
     }
 
@@ -49,13 +45,11 @@ impl Listing {
         warn_of_missing(&numbers);
     }
 
-    async fn fetch(
-        &mut self,
-        options: &ScanOptions,
-    ) -> Result<(Vec<ListedKey>, Option<Bytes>), Failure> {
+    async fn fetch(&mut self) -> Result<Option<Vec<ListedKey>>, Failure> {
         loop {
             let skipped = self.missing.as_deref().unwrap_or_default();
-            let error = match self.client.scan_page_without(options, skipped).await {
+            self.scan = std::mem::take(&mut self.scan).skip_partitions(skipped);
+            let error = match self.client.next_page(&mut self.scan).await {
                 Ok(page) => return Ok(page),
                 Err(error) => error,
             };

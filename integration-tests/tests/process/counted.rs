@@ -1,5 +1,7 @@
 //! Writes that take effect once, however often they are sent.
 
+mod client;
+
 use anyhow::ensure;
 use integration_tests::counter::{CounterOptions, run};
 

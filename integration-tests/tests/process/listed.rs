@@ -1,5 +1,7 @@
 //! Keys that are listed, while their partitions move and their values change.
 
+mod ranges;
+
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

@@ -116,8 +116,8 @@ impl Client {
         let started = Instant::now();
         let mut progress = Progress {
             started,
-            deadline: started + options.deadline,
-            answer_margin: ANSWER_MARGIN_MAX.min(options.deadline / 10),
+            deadline: started + self.deadline,
+            answer_margin: ANSWER_MARGIN_MAX.min(self.deadline / 10),
             avoided: self.avoided_at_first(call, started),
             backoff: options.backoff_min,
             redirects: 0,
@@ -218,7 +218,7 @@ impl Client {
         let options = &self.shared.options;
         match call.target {
             Target::Key(_) => options.read_attempt_timeout,
-            Target::Any | Target::Node(_) => options.read_attempt_timeout.max(options.deadline / 2),
+            Target::Any | Target::Node(_) => options.read_attempt_timeout.max(self.deadline / 2),
         }
     }
 
@@ -322,11 +322,9 @@ impl Client {
 
     /// Waits before the next exchange, or ends the call if that would be too late.
     async fn pause(&self, progress: &mut Progress, at_least: Duration) -> Result<(), ClientError> {
-        let half = progress.backoff / 2;
-        let nanos = u64::try_from(half.as_nanos()).unwrap_or(u64::MAX);
-        let jittered = half + Duration::from_nanos(jitter(nanos));
+        let delay = jittered(progress.backoff);
         progress.backoff = (progress.backoff * 2).min(self.shared.options.backoff_max);
-        let until = Instant::now() + jittered.max(at_least);
+        let until = Instant::now() + delay.max(at_least);
         progress.check_time(until)?;
         tokio::time::sleep_until(until).await;
         Ok(())
@@ -463,7 +461,8 @@ fn without_leader(refusal: Box<Problem>) -> Box<Problem> {
 /// Decides what an answer means. A write is sent again only after `not_applied` and `safe`.
 fn judge(call: &Call, authority: &str, answer: Response<Bytes>) -> Verdict {
     let status = answer.status();
-    if status.is_success() || status == StatusCode::NOT_MODIFIED {
+    let is_absent = call.method == Method::HEAD && status == StatusCode::NOT_FOUND;
+    if status.is_success() || status == StatusCode::NOT_MODIFIED || is_absent {
         return Verdict::Done(answer);
     }
     let Some(problem) = problem_of(&answer) else {
@@ -542,6 +541,12 @@ pub(super) fn problem_of(answer: &Response<Bytes>) -> Option<Problem> {
 fn retry_after(headers: &HeaderMap) -> Duration {
     let seconds = headers.get(header::RETRY_AFTER).and_then(|value| value.to_str().ok());
     Duration::from_secs(seconds.and_then(|text| text.parse().ok()).unwrap_or(0))
+}
+
+/// A random delay between half of `backoff` and all of it.
+pub(super) fn jittered(backoff: Duration) -> Duration {
+    let half = backoff / 2;
+    half + Duration::from_nanos(jitter(u64::try_from(half.as_nanos()).unwrap_or(u64::MAX)))
 }
 
 /// A number below `bound`, different from call to call; not for secrets.

@@ -60,14 +60,14 @@ impl Client {
         pool.address(request.headers_mut());
         self.add_pin(request.headers_mut());
         // The node says why it cannot before its answer would be missed.
-        let patience = u64::try_from(options.deadline.as_millis() * 9 / 10).unwrap_or(u64::MAX);
+        let patience = u64::try_from(self.deadline.as_millis() * 9 / 10).unwrap_or(u64::MAX);
         request.headers_mut().insert(KV_TIMEOUT_MS, HeaderValue::from(patience.max(1)));
         let asked = async {
             let mut connection = pool.dial(options.connect_timeout).await?;
             let answer = connection.send_request(request).await;
             Ok::<_, String>((answer.map_err(|error| error.to_string())?, connection))
         };
-        let (answer, connection) = match timeout(options.deadline, asked).await {
+        let (answer, connection) = match timeout(self.deadline, asked).await {
             Ok(answered) => answered.map_err(unreachable)?,
             Err(_) => return Err(unreachable(format!("{address}: request timed out"))),
         };

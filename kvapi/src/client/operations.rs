@@ -39,8 +39,9 @@ pub const RING_PATH: &str = "/v1/ring";
 impl Client {
     /// Reads a key.
     pub async fn get(&self, key: &[u8], options: GetOptions) -> Result<GetAnswer, ClientError> {
-        let is_near =
-            options.consistency == Consistency::Stale && options.condition == ReadCondition::None;
+        let is_near = options.consistency == Consistency::Stale
+            && options.condition == ReadCondition::None
+            && self.versions.is_none();
         let near = self.shared.near.as_ref().filter(|_| is_near);
         if let Some(answer) = near.and_then(|near| near.get(key, Instant::now())) {
             return Ok(answer);
@@ -58,7 +59,21 @@ impl Client {
         key: &[u8],
         options: GetOptions,
     ) -> Result<GetAnswer, ClientError> {
-        let mut call = key_call(Method::GET, key, Effect::Read)?;
+        let answer = self.call(&self.read_call(Method::GET, key, options)?).await?;
+        match answer.status() {
+            StatusCode::NOT_MODIFIED => Ok(GetAnswer::NotModified(meta_of(answer.headers()))),
+            StatusCode::NOT_FOUND => Ok(GetAnswer::Absent(meta_of(answer.headers()))),
+            _ => value_of(answer).map(GetAnswer::Found),
+        }
+    }
+
+    pub(super) fn read_call(
+        &self,
+        method: Method,
+        key: &[u8],
+        options: GetOptions,
+    ) -> Result<Call, ClientError> {
+        let mut call = key_call(method, key, Effect::Read)?;
         call.learns_leader = options.consistency == Consistency::Linearizable;
         if options.consistency != Consistency::Linearizable {
             let level = options.consistency.as_str();
@@ -70,12 +85,8 @@ impl Client {
             ReadCondition::NotVersion(version) => Some(crate::headers::etag_value(version)),
         };
         call.headers.extend(tag.map(|tag| (header::IF_NONE_MATCH, tag)));
-        let answer = self.call(&call).await?;
-        match answer.status() {
-            StatusCode::NOT_MODIFIED => Ok(GetAnswer::NotModified(meta_of(answer.headers()))),
-            StatusCode::NOT_FOUND => Ok(GetAnswer::Absent(meta_of(answer.headers()))),
-            _ => value_of(answer).map(GetAnswer::Found),
-        }
+        self.add_versions(&mut call.headers)?;
+        Ok(call)
     }
 
     /// Queries a node for a key's partition, owners and leader.
@@ -119,7 +130,11 @@ impl Client {
         }
         // To a node that is cut off, all others look dead. Those that are must not be waited for.
         let options = &self.shared.options;
-        let once = super::ClientOptions { backoff_min: options.deadline * 2, ..options.clone() };
+        let once = super::ClientOptions {
+            deadline: self.deadline,
+            backoff_min: self.deadline * 2,
+            ..options.clone()
+        };
         let asked = self.endpoints().iter().map(|endpoint| {
             let client = Self::new(std::slice::from_ref(endpoint), once.clone());
             let target = Target::Node(Arc::clone(endpoint.authority()));
@@ -139,7 +154,7 @@ impl Client {
         let pool = self.shared.pool(&Arc::from(address)).map_err(|error| error.to_string())?;
         let request = Request::get(path).body(Bytes::new()).map_err(|error| error.to_string())?;
         let options = &self.shared.options;
-        let deadline = Instant::now() + options.deadline;
+        let deadline = Instant::now() + self.deadline;
         match exchange(&pool, &request, options.connect_timeout, deadline).await {
             Exchange::Answered(response) => Ok(response),
             Exchange::NotSent(reason) | Exchange::Broken(reason) => Err(reason),
@@ -231,7 +246,7 @@ impl Client {
         let mut failure = None;
         for authority in self.shared.all_addresses(first) {
             let one_by_one = Instant::now() + options.read_attempt_timeout;
-            let deadline = one_by_one.min(started + options.deadline);
+            let deadline = one_by_one.min(started + self.deadline);
             match self.fetch_ring(&authority, deadline).await {
                 Ok(document) => match self.shared.install(document) {
                     Ok(routes) => return Ok(routes),
@@ -442,7 +457,7 @@ fn server_of(answer: &Response<Bytes>) -> String {
     text_of(answer.headers(), &KV_SERVED_BY).unwrap_or("a node").to_owned()
 }
 
-fn value_of(answer: Response<Bytes>) -> Result<Value, ClientError> {
+pub(super) fn value_of(answer: Response<Bytes>) -> Result<Value, ClientError> {
     let Some(version) = version_of(answer.headers()) else {
         return Err(unexpected(&answer, "the response has a value but no ETag"));
     };

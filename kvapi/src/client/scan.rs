@@ -1,15 +1,14 @@
 //! Scans: one page of keys, or all keys as a stream.
 
 use bytes::Bytes;
-use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
+use futures_util::stream::Stream;
 use placement::PartitionId;
 
-use super::{Client, ClientError};
+use super::{Client, ClientError, Scan};
 use crate::batch::decode_base64;
-use crate::paths::encode_key64;
-use crate::scan::{PAGE_KEYS_MAX, SCAN_PATH, ScanItem, ScanOrder, ScanPage};
+use crate::scan::{PAGE_KEYS_MAX, ScanItem, ScanOrder, ScanPage};
 
-/// Which keys to list.
+/// Which keys to list. [`Scan`] adds an upper bound, descending order and a total limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanOptions {
     /// Only keys with this prefix.
@@ -61,13 +60,7 @@ impl Client {
         &self,
         options: ScanOptions,
     ) -> impl Stream<Item = Result<ListedKey, ClientError>> + Send + '_ {
-        let pages = stream::try_unfold(Some(options), async move |left: Option<ScanOptions>| {
-            let Some(options) = left else { return Ok(None) };
-            let (keys, next) = self.scan_page(&options).await?;
-            let rest = next.map(|after| ScanOptions { after: Some(after), ..options });
-            Ok::<_, ClientError>(Some((stream::iter(keys).map(Ok), rest)))
-        });
-        pages.try_flatten()
+        self.scan_range(options.into())
     }
 
     /// Lists one page, and returns the key after which the next page starts.
@@ -81,24 +74,11 @@ impl Client {
         options: &ScanOptions,
         skipped: &[PartitionId],
     ) -> Result<Page, ClientError> {
-        let mut path = format!("{SCAN_PATH}?limit={}", options.page_keys);
-        if !options.prefix.is_empty() {
-            path.push_str(&format!("&prefix_b64={}", encode_key64(&options.prefix)));
-        }
-        if let Some(after) = &options.after {
-            path.push_str(&format!("&after_b64={}", encode_key64(after)));
-        }
-        if options.keys_only {
-            path.push_str("&keys_only=true");
-        }
-        if options.order == ScanOrder::Partition {
-            path.push_str("&order=partition");
-        }
-        if !skipped.is_empty() {
-            let numbers: Vec<String> = skipped.iter().map(ToString::to_string).collect();
-            path.push_str(&format!("&skip_partitions={}", numbers.join(",")));
-        }
-        let ScanPage { items, next, next_b64 } = self.ask(&path).await?;
+        self.fetch_page(&Scan::from(options.clone()).skip_partitions(skipped).path()).await
+    }
+
+    pub(super) async fn fetch_page(&self, path: &str) -> Result<Page, ClientError> {
+        let ScanPage { items, next, next_b64 } = self.ask(path).await?;
         let unreadable = || ClientError::Unexpected {
             node: "a node".to_owned(),
             reason: "a scan returned a key or value that is not valid base64".to_owned(),

@@ -1,5 +1,7 @@
 mod mock;
+mod range;
 mod repeated;
+mod update;
 
 use std::time::{Duration, Instant};
 

@@ -258,7 +258,7 @@ impl Watcher {
                 Err(last) => last,
             };
             let waited = started.elapsed();
-            if !self.has_begun && waited >= self.client.shared.options.deadline {
+            if !self.has_begun && waited >= self.client.deadline {
                 return Err(ClientError::Unreachable { waited, last });
             }
             self.wait().await;
@@ -407,7 +407,7 @@ impl Watcher {
             let answer = connection.send_request(request).await;
             Ok::<_, String>((answer.map_err(|error| error.to_string())?, connection))
         };
-        let (answer, connection) = match timeout(options.deadline, asked).await {
+        let (answer, connection) = match timeout(self.client.deadline, asked).await {
             Ok(Ok(answered)) => answered,
             Ok(Err(reason)) => return Ok(Err(reason)),
             Err(_) => return Ok(Err("request timed out".to_owned())),
@@ -437,7 +437,7 @@ impl Watcher {
             }))));
         }
         let body = Limited::new(body, REFUSAL_BYTES_MAX).collect();
-        let problem = match timeout(options.deadline, body).await {
+        let problem = match timeout(self.client.deadline, body).await {
             Ok(Ok(body)) => serde_json::from_slice::<Problem>(&body.to_bytes()).ok(),
             Ok(Err(_)) | Err(_) => None,
         };

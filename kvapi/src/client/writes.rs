@@ -4,7 +4,6 @@
 //! is unknown they are retried, and applied once. A plain write does this only on request, because
 //! its outcome often does not matter.
 
-use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
@@ -13,17 +12,17 @@ use tokio::time::{Instant, timeout_at};
 
 use super::call::{Call, EarlierUnknown, Effect, Target, problem_of};
 use super::operations::{key_call, meta_of, parse, text_of, unexpected, uri, version_of};
-use super::{Client, ClientError, IncrementOptions, ListedKey, PutOptions, WriteAnswer};
+use super::{
+    AppendOptions, Client, ClientError, IdempotencyKey, IncrementOptions, ListedKey, PutOptions,
+    WriteAnswer,
+};
 use crate::batch::{
     BATCH_PATH, BatchAnswer, BatchOp, BatchRequest, OpKind, OpResult, VersionField, is_for_now,
 };
-use crate::headers::{IDEMPOTENCY_KEY, KV_IDEMPOTENCY_WINDOW, KV_IDEMPOTENT_REPLAY, Precondition};
+use crate::headers::{KV_IDEMPOTENT_REPLAY, Precondition};
 use crate::paths::encode_key64;
 use crate::problem::{Outcome, Problem, ProblemCode};
 use crate::ttl::Ttl;
-
-/// Seconds for which a write is remembered, unless calls may take longer than half of it.
-const WINDOW_SECONDS: u64 = 60;
 
 impl Client {
     /// Writes a key. After [`ClientError::Unknown`], the write may or may not have been applied.
@@ -37,7 +36,7 @@ impl Client {
         let mut call = key_call(Method::PUT, key, Effect::Write)?;
         call.headers.extend(options.precondition.to_header());
         set_content_type(&mut call.headers, options.content_type.as_deref())?;
-        if let Some(ttl) = options.ttl {
+        if let Some(ttl) = options.ttl.filter(|ttl| *ttl != Ttl::Unlimited) {
             call.uri = uri(&format!("{}?ttl={ttl}", call.uri.path()))?;
         }
         call.body = value;
@@ -64,7 +63,9 @@ impl Client {
         options: &IncrementOptions,
     ) -> Result<(i64, WriteAnswer), ClientError> {
         let mut call = key_call(Method::POST, key, Effect::Write)?;
-        let ttl = options.ttl.map(|ttl| format!("&ttl={ttl}")).unwrap_or_default();
+        // The TTL applies only to a new key, for which both words mean no expiry.
+        let ttl = options.ttl.filter(|ttl| !matches!(ttl, Ttl::Keep | Ttl::Unlimited));
+        let ttl = ttl.map(|ttl| format!("&ttl={ttl}")).unwrap_or_default();
         call.uri = uri(&format!("{}?op=incr&by={by}{ttl}", call.uri.path()))?;
         call.headers.extend(options.precondition.to_header());
         let answer = self.write(key, call, true).await?;
@@ -76,7 +77,19 @@ impl Client {
 
     /// Appends to a value. A missing key counts as empty.
     pub async fn append(&self, key: &[u8], value: Bytes) -> Result<WriteAnswer, ClientError> {
+        self.append_with(key, value, &AppendOptions::default()).await
+    }
+
+    /// Like [`Client::append`], with a condition or a content type.
+    pub async fn append_with(
+        &self,
+        key: &[u8],
+        value: Bytes,
+        options: &AppendOptions,
+    ) -> Result<WriteAnswer, ClientError> {
         let mut call = key_call(Method::POST, key, Effect::Write)?;
+        call.headers.extend(options.precondition.to_header());
+        set_content_type(&mut call.headers, options.content_type.as_deref())?;
         call.uri = uri(&format!("{}?op=append", call.uri.path()))?;
         call.body = value;
         written(&self.write(key, call, true).await?)
@@ -100,20 +113,24 @@ impl Client {
     }
 
     /// Executes a batch. Unless the batch is atomic, failed operations are reported in their results.
+    ///
+    /// **Without [`BatchRequest::atomic`], a batch promises nothing across keys**, even within a tag. Operations on
+    /// different keys run in any order, some can fail while others are applied, other clients can see a part of the
+    /// writes, and the reads are not a snapshot.
     pub async fn batch(&self, request: &BatchRequest) -> Result<BatchAnswer, ClientError> {
-        let call = batch_call(request, Effect::Write)?;
-        let (name, started) = (name(), Instant::now());
+        let call = self.batch_call(request, Effect::Write)?;
+        let (idempotency_key, started) = (self.next_idempotency_key(), Instant::now());
         let mut told: Option<Vec<OpResult>> = None;
         let mut was_lost = false;
         loop {
-            let sent = self.write_as(call.clone(), name.clone());
+            let sent = self.write_as(call.clone(), &idempotency_key);
             let answer = match &told {
                 None => sent.await,
-                Some(_) => timeout_at(started + self.shared.options.deadline, sent)
-                    .await
-                    .unwrap_or_else(|_late| {
+                Some(_) => {
+                    timeout_at(started + self.deadline, sent).await.unwrap_or_else(|_late| {
                         Err(ClientError::Unknown { reason: "request timed out".to_owned() })
-                    }),
+                    })
+                }
             };
             for key in request.ops.iter().filter_map(BatchOp::key_bytes) {
                 self.shared.near.iter().for_each(|near| near.forget(&key, Instant::now()));
@@ -132,7 +149,7 @@ impl Client {
             let results = settle(&request.ops, told.unwrap_or_default(), results, was_lost);
             let is_known = results.iter().all(|result| result.outcome != Outcome::Unknown);
             let options = &self.shared.options;
-            let is_last = is_last || started.elapsed() + options.backoff_max >= options.deadline;
+            let is_last = is_last || started.elapsed() + options.backoff_max >= self.deadline;
             if is_known || is_last || !self.shared.are_writes_remembered.load(Ordering::Relaxed) {
                 return Ok(BatchAnswer { results });
             }
@@ -155,7 +172,7 @@ impl Client {
             ..BatchOp::new(OpKind::Delete)
         };
         let request = BatchRequest { ops: keys.iter().map(deletion).collect(), atomic: false };
-        let answer = self.call(&batch_call(&request, Effect::Once)?).await;
+        let answer = self.call(&self.batch_call(&request, Effect::Once)?).await;
         for listed in keys {
             self.shared.near.iter().for_each(|near| near.forget(&listed.key, Instant::now()));
         }
@@ -166,57 +183,72 @@ impl Client {
     async fn write(
         &self,
         key: &[u8],
-        call: Call,
+        mut call: Call,
         once: bool,
     ) -> Result<Response<Bytes>, ClientError> {
-        let answer = match once {
-            true => self.write_as(call, name()).await,
+        let conditions = [header::IF_MATCH, header::IF_NONE_MATCH];
+        if self.versions.is_some() && conditions.iter().any(|it| call.headers.contains_key(it)) {
+            let reason = "a write cannot have both a precondition and `if_version_in`".to_owned();
+            return Err(ClientError::Argument { reason });
+        }
+        self.add_versions(&mut call.headers)?;
+        let answer = match once || self.versions.is_some() || self.idempotency_key.is_some() {
+            true => self.write_as(call, &self.next_idempotency_key()).await,
             false => self.call(&call).await,
         };
         self.shared.near.iter().for_each(|near| near.forget(key, Instant::now()));
         answer
     }
 
-    /// Sends a write under a name of its own.
+    /// The caller's idempotency key, or else a random key.
+    fn next_idempotency_key(&self) -> IdempotencyKey {
+        self.idempotency_key.as_deref().cloned().unwrap_or_else(IdempotencyKey::for_one_call)
+    }
+
+    /// Sends a write with an idempotency key. If the cluster does not support them, only a random key is dropped.
     async fn write_as(
         &self,
         mut call: Call,
-        name: HeaderValue,
+        idempotency_key: &IdempotencyKey,
     ) -> Result<Response<Bytes>, ClientError> {
         let are_remembered = &self.shared.are_writes_remembered;
-        if !are_remembered.load(Ordering::Relaxed) {
+        let is_optional = self.idempotency_key.is_none();
+        if is_optional && !are_remembered.load(Ordering::Relaxed) {
             return self.call(&call).await;
         }
         let plain = call.clone();
-        let seconds = WINDOW_SECONDS.max(2 * self.shared.options.deadline.as_secs());
         call.effect = Effect::Once;
-        call.headers.insert(IDEMPOTENCY_KEY, name);
-        call.headers.insert(KV_IDEMPOTENCY_WINDOW, HeaderValue::from(seconds));
+        idempotency_key.add_to(&mut call.headers, self.deadline);
         match self.call(&call).await {
-            Err(error) if is_too_old(&error) => {
+            Err(error) if is_optional && is_too_old(&error) => {
                 are_remembered.store(false, Ordering::Relaxed);
                 self.call(&plain).await
             }
             result => result,
         }
     }
-}
 
-fn batch_call(request: &BatchRequest, effect: Effect) -> Result<Call, ClientError> {
-    let json = serde_json::to_vec(request);
-    let body = json.map_err(|error| ClientError::Argument { reason: error.to_string() })?;
-    let mut headers = HeaderMap::new();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    Ok(Call {
-        method: Method::POST,
-        uri: uri(BATCH_PATH)?,
-        headers,
-        body: body.into(),
-        effect,
-        target: Target::Any,
-        learns_leader: false,
-        avoided: Vec::new(),
-    })
+    fn batch_call(&self, request: &BatchRequest, effect: Effect) -> Result<Call, ClientError> {
+        if self.versions.is_some() {
+            let reason =
+                "`if_version_in` does not apply to batches: set `if_match` on each operation";
+            return Err(ClientError::Argument { reason: reason.to_owned() });
+        }
+        let json = serde_json::to_vec(request);
+        let body = json.map_err(|error| ClientError::Argument { reason: error.to_string() })?;
+        let mut headers = HeaderMap::new();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        Ok(Call {
+            method: Method::POST,
+            uri: uri(BATCH_PATH)?,
+            headers,
+            body: body.into(),
+            effect,
+            target: Target::Any,
+            learns_leader: false,
+            avoided: Vec::new(),
+        })
+    }
 }
 
 /// The results in the response to a batch, one for each operation.
@@ -268,12 +300,6 @@ fn is_too_old(error: &ClientError) -> bool {
     error.problem().is_some_and(|problem| {
         problem.code == ProblemCode::NotImplemented && problem.detail.contains("Idempotency-Key")
     })
-}
-
-/// A name that no other write has.
-fn name() -> HeaderValue {
-    let half = || RandomState::new().hash_one(0u8);
-    HeaderValue::try_from(format!("{:016x}{:016x}", half(), half())).expect("digits are legal")
 }
 
 fn set_content_type(headers: &mut HeaderMap, text: Option<&str>) -> Result<(), ClientError> {

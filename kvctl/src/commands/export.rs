@@ -163,7 +163,7 @@ async fn list(
     // Partition by partition costs less, and the same key leads on in that order as well.
     let options =
         ScanOptions { prefix, after, order: ScanOrder::Partition, ..ScanOptions::default() };
-    Ok(Listing::begin(globals.client().pin().await?, options, partial).await)
+    Ok(Listing::begin(globals.client().pin().await?, options.into(), partial).await)
 }
 
 /// Shows a line for each key, with its number, and how far that is in these partitions. The outer error is the

@@ -2,10 +2,11 @@
 
 use std::ffi::OsString;
 use std::io::{self, BufWriter, Write as _};
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
-use kvapi::scan::{PAGE_KEYS_MAX, ScanOrder};
-use kvapi::{ListedKey, ScanOptions, paths};
+use kvapi::scan::ScanOrder;
+use kvapi::{ListedKey, Scan, paths};
+use placement::key_tag;
 use serde::Serialize;
 
 use crate::exit::Failure;
@@ -23,6 +24,15 @@ pub struct Args {
     /// Also print each value, separated from its key by a tab.
     #[arg(long)]
     values: bool,
+    /// List only keys above this key, in either direction.
+    #[arg(long, value_name = "KEY")]
+    after: Option<OsString>,
+    /// List only keys below this key, in either direction.
+    #[arg(long, value_name = "KEY")]
+    before: Option<OsString>,
+    /// List keys in descending order.
+    #[arg(long)]
+    reverse: bool,
     /// Stop after this many keys.
     #[arg(long, value_name = "NUMBER", value_parser = whole::<u64>)]
     limit: Option<u64>,
@@ -53,18 +63,28 @@ struct Document<'a> {
 
 /// Runs the command.
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
-    let limit = args.limit.unwrap_or(u64::MAX);
-    let options = ScanOptions {
-        prefix: args.prefix.into_vec().into(),
-        keys_only: !args.values,
-        order: if args.unordered { ScanOrder::Partition } else { ScanOrder::Key },
-        page_keys: u32::try_from(limit).unwrap_or(PAGE_KEYS_MAX).clamp(1, PAGE_KEYS_MAX),
-        ..ScanOptions::default()
-    };
-    let mut keys = Listing::begin(globals.client(), options, args.partial).await;
+    let (flag, start) =
+        if args.reverse { ("--before", &args.before) } else { ("--after", &args.after) };
+    if args.unordered && start.is_some() && key_tag(args.prefix.as_bytes()).is_none() {
+        // The node would take the key as a position among the partitions, and list keys on both sides of it.
+        let message =
+            format!("an unordered scan cannot start at a key: omit {flag} or --unordered");
+        return Err(Failure::usage(message));
+    }
+    let mut scan = Scan::prefix(args.prefix.into_vec())
+        .keys_only(!args.values)
+        .reverse(args.reverse)
+        .order(if args.unordered { ScanOrder::Partition } else { ScanOrder::Key })
+        .limit(args.limit.unwrap_or(u64::MAX));
+    if let Some(key) = args.after {
+        scan = scan.after(key.into_vec());
+    }
+    if let Some(key) = args.before {
+        scan = scan.before(key.into_vec());
+    }
+    let mut keys = Listing::begin(globals.client(), scan, args.partial).await;
     let mut stdout = BufWriter::new(io::stdout().lock());
-    for _ in 0..limit {
-        let Some(found) = keys.next().await? else { break };
+    while let Some(found) = keys.next().await? {
         let line = match globals.output {
             Format::Table => line(&found),
             Format::Json => serde_json::to_string(&document(&found)).expect("it has only text"),

@@ -1,0 +1,127 @@
+//! The read-modify-write loop.
+//!
+//! Only a failed condition starts another attempt. Each write has an idempotency key, so a failed condition proves that
+//! none of the write's retries was applied, or ever will be.
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep_until};
+
+use super::call::jittered;
+use super::{Client, ClientError, GetOptions, PutOptions, Value};
+use crate::headers::Precondition;
+use crate::problem::ProblemCode;
+use crate::ttl::Ttl;
+
+/// What the function of [`Client::update`] does to the key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Update {
+    /// Writes this value. An existing key keeps its expiry and content type, and a new key does not expire.
+    Put(Bytes),
+    /// Writes this value, and sets more than the value.
+    PutWith {
+        /// The new value.
+        value: Bytes,
+        /// The new content type; `None` keeps the current content type.
+        content_type: Option<String>,
+        /// The new time to live. [`Ttl::Keep`] keeps the expiry, and [`Ttl::Unlimited`] clears it.
+        ttl: Ttl,
+    },
+    /// Deletes the key, if it exists.
+    Delete,
+    /// Writes nothing.
+    Keep,
+}
+
+/// The key as [`Client::update`] left it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Updated {
+    /// The value; `None` if the key does not exist.
+    pub value: Option<Bytes>,
+    /// The version; `None` if the key does not exist.
+    pub version: Option<u64>,
+}
+
+impl Client {
+    /// Changes a key atomically: reads it, passes its value to `function`, and applies the result only if the key is
+    /// unchanged. `function` gets `None` if the key does not exist.
+    ///
+    /// After a conflict, the client backs off and starts again, so `function` may run several times and should have no
+    /// side effects. At most one result is applied. No attempt starts after the deadline. The read and the write of
+    /// the last attempt each get at least one [attempt timeout](super::ClientOptions::read_attempt_timeout), so that
+    /// contention does not end in an unknown outcome.
+    ///
+    /// # Errors
+    /// - [`ProblemCode::PreconditionFailed`] if conflicts lasted until the deadline. Nothing was applied.
+    /// - [`ClientError::Unknown`] if the last result may have been applied. Another `update` could apply it twice.
+    /// - [`ClientError::Argument`] on a handle with an idempotency key or with versions, because each attempt is a
+    ///   different write with its own condition.
+    pub async fn update(
+        &self,
+        key: &[u8],
+        mut function: impl FnMut(Option<&Value>) -> Update,
+    ) -> Result<Updated, ClientError> {
+        self.try_update(key, |value| Ok(function(value))).await
+    }
+
+    /// Like [`Client::update`], with a function that can fail. Its error ends the update, and nothing is written.
+    pub async fn try_update<E: From<ClientError>>(
+        &self,
+        key: &[u8],
+        mut function: impl FnMut(Option<&Value>) -> Result<Update, E>,
+    ) -> Result<Updated, E> {
+        if self.idempotency_key.is_some() || self.versions.is_some() {
+            let reason = "`update` sets its own idempotency keys and conditions: call it without \
+                `with_idempotency_key` and `if_version_in`";
+            return Err(ClientError::Argument { reason: reason.to_owned() }.into());
+        }
+        let options = &self.shared.options;
+        let (deadline, mut backoff) = (Instant::now() + self.deadline, options.backoff_min);
+        let timeout_min = self.deadline.min(options.read_attempt_timeout);
+        let client = || {
+            self.with_deadline(deadline.saturating_duration_since(Instant::now()).max(timeout_min))
+        };
+        loop {
+            let current = client().get(key, GetOptions::default()).await?.into_value();
+            let update = function(current.as_ref())?;
+            let error = match client().apply(key, current, update).await {
+                Ok(updated) => return Ok(updated),
+                Err(error) => error,
+            };
+            let code = error.problem().map(|problem| problem.code);
+            let retry_at = Instant::now() + jittered(backoff);
+            if code != Some(ProblemCode::PreconditionFailed) || retry_at >= deadline {
+                return Err(error.into());
+            }
+            sleep_until(retry_at).await;
+            backoff = (backoff * 2).min(options.backoff_max);
+        }
+    }
+
+    /// Applies an update on the condition that the key is still `current`.
+    async fn apply(
+        &self,
+        key: &[u8],
+        current: Option<Value>,
+        update: Update,
+    ) -> Result<Updated, ClientError> {
+        let version = current.as_ref().map(|value| value.version);
+        let precondition = version.map_or(Precondition::Absent, Precondition::Version);
+        let (value, content_type, ttl) = match update {
+            Update::Put(value) => (value, None, Ttl::Keep),
+            Update::PutWith { value, content_type, ttl } => (value, content_type, ttl),
+            Update::Keep => return Ok(Updated { value: current.map(|it| it.bytes), version }),
+            Update::Delete => {
+                if current.is_some() {
+                    self.delete(key, precondition).await?;
+                }
+                return Ok(Updated { value: None, version: None });
+            }
+        };
+        let content_type = content_type.or(current.map(|value| value.content_type));
+        let options = PutOptions { precondition, content_type, ttl: Some(ttl), once: true };
+        let version = self.put(key, value.clone(), &options).await?.version;
+        Ok(Updated { value: Some(value), version })
+    }
+}
