@@ -9,12 +9,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
+use kvcore::partition::Need;
 use kvcore::storage::{Progress, ReplicaRecord};
 use kvcore::{Generation, GroupId};
 use placement::PartitionId;
-use rocksdb::{DBRawIterator, ReadOptions, Snapshot};
+use rocksdb::{DBRawIterator, ErrorKind, ReadOptions, ReadTier, Snapshot};
 
 use super::codec;
+use super::data::CacheAnswer;
 use super::database::Database;
 use super::error::StorageError;
 use super::keys::{self, Family, KeyRange, MetaKey};
@@ -157,6 +159,28 @@ impl ReadPoint {
         let record = self.snapshot.get_pinned_cf(self.database.family(Family::Data), key);
         let record = record.map_err(StorageError::engine("reading a record"))?;
         Ok(record.map(|record| Bytes::copy_from_slice(&record)))
+    }
+
+    /// What is needed of a key's stored record. Reads from the disk only if it `may_wait`.
+    ///
+    /// # Errors
+    /// [`StorageError`] when the record cannot be read.
+    pub fn get_part(
+        &self,
+        (partition, generation): (PartitionId, Generation),
+        key: &[u8],
+        need: Need,
+        may_wait: bool,
+    ) -> Result<CacheAnswer, StorageError> {
+        let (key, mut options) = (keys::data(partition, generation, key), ReadOptions::default());
+        options.set_read_tier(if may_wait { ReadTier::All } else { ReadTier::BlockCache });
+        match self.snapshot.get_pinned_cf_opt(self.database.family(Family::Data), key, options) {
+            Ok(row) => Ok(CacheAnswer::Hit(row.map(|row| need.of(&row)))),
+            Err(error) if !may_wait && error.kind() == ErrorKind::Incomplete => {
+                Ok(CacheAnswer::NotInMemory)
+            }
+            Err(error) => Err(StorageError::engine("reading a record")(error)),
+        }
     }
 
     /// Whether a walk has come to the end of its range. Damage is noted while the point is held: once it is released,
