@@ -346,6 +346,10 @@ fn perform<R: Records>(
             Ok(WriteResult::Put(version))
         }
         Action::Delete => delete(state, records, key).map(WriteResult::Deleted),
+        Action::DeleteIfPresent => match live_head(state, records, &key)? {
+            Some(_) => delete(state, records, key).map(WriteResult::Deleted),
+            None => Ok(WriteResult::Checked),
+        },
         Action::Increment { by, lifetime } => increment(state, records, key, by, lifetime),
         Action::Append { value, content_type, value_bytes_max } => {
             let current = live_record(state, records, &key)?;
@@ -357,6 +361,8 @@ fn perform<R: Records>(
             let version = state.next_version();
             events::note(state, records, Change::Put, &key);
             let record = match current {
+                // A change of expiry renews the version in this way, and must not copy a long value.
+                Some(record) if value.is_empty() => Record { version, ..record },
                 Some(record) => {
                     let value = [&record.value[..], &value[..]].concat().into();
                     Record { version, value, ..record }

@@ -345,6 +345,9 @@ impl Command {
     pub fn since(&self) -> Level {
         let has_two_spellings = |once: &Once| once.spelled() != once.name;
         match self {
+            _ if self.writes().iter().any(|write| write.action == Action::DeleteIfPresent) => {
+                Level::FAILURE_ISOLATION
+            }
             _ if self.writes().iter().filter_map(|it| it.once.as_ref()).any(has_two_spellings) => {
                 Level::TWELFTH
             }

@@ -151,7 +151,7 @@ impl Forecast {
                 self.head_if(is_conditional || *lifetime == Lifetime::Kept, key);
             }
             Action::Delete => self.head_if(is_conditional || self.keeps_events, key),
-            Action::Check => self.record(key, Need::Head),
+            Action::Check | Action::DeleteIfPresent => self.record(key, Need::Head),
             Action::Increment { .. } => self.record(key, Need::Number),
             Action::Append { .. } | Action::Touch { .. } | Action::Read => {
                 self.record(key, Need::Whole);

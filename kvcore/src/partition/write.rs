@@ -66,6 +66,9 @@ pub enum Action {
     Read,
     /// Nothing: only the condition counts. Since feature level 11.
     Check,
+    /// Remove the key if it is present. Otherwise nothing changes, and the result is [`WriteResult::Checked`], which
+    /// does not fail a batch. Since feature level 14.
+    DeleteIfPresent,
 }
 
 impl Action {
@@ -139,7 +142,8 @@ pub enum WriteResult {
         /// How long it may be.
         bytes_max: u32,
     },
-    /// The condition of an [`Action::Check`] holds. Since feature level 11.
+    /// Nothing has changed: the condition of an [`Action::Check`] holds, or [`Action::DeleteIfPresent`] found no key.
+    /// Since feature level 11.
     Checked,
 }
 
@@ -250,7 +254,11 @@ impl Write {
             Action::Put { lifetime, .. }
             | Action::Increment { lifetime, .. }
             | Action::Touch { lifetime } => matches!(lifetime, Lifetime::Until(_)),
-            Action::Delete | Action::Append { .. } | Action::Read | Action::Check => false,
+            Action::Delete
+            | Action::DeleteIfPresent
+            | Action::Append { .. }
+            | Action::Read
+            | Action::Check => false,
         }
     }
 
@@ -267,9 +275,11 @@ impl Write {
             Action::Put { .. } | Action::Increment { .. } | Action::Append { .. } => {
                 Room::ForValues
             }
-            Action::Delete | Action::Touch { .. } | Action::Read | Action::Check => {
-                Room::ToMakeRoom
-            }
+            Action::Delete
+            | Action::DeleteIfPresent
+            | Action::Touch { .. }
+            | Action::Read
+            | Action::Check => Room::ToMakeRoom,
         }
     }
 
@@ -283,6 +293,7 @@ impl Write {
                 value.len() + content_type.as_ref().map_or(0, String::len)
             }
             Action::Delete
+            | Action::DeleteIfPresent
             | Action::Increment { .. }
             | Action::Touch { .. }
             | Action::Read

@@ -84,6 +84,7 @@ fn check_write(write: &Write, value_bytes_max: usize) -> Result<(), RequestError
             check_value(value, content_type.as_deref(), value_bytes_max)
         }
         Action::Delete
+        | Action::DeleteIfPresent
         | Action::Increment { .. }
         | Action::Touch { .. }
         | Action::Read

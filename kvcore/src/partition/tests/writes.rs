@@ -202,6 +202,23 @@ fn a_batch_takes_effect_as_a_whole_or_not_at_all() {
 }
 
 #[test]
+fn a_batch_deletes_the_keys_that_are_present_and_reports_which() {
+    let mut partition = Partition::default();
+    partition.write("live", put("1", Lifetime::Millis(9000)));
+    partition.write("expired", put("1", Lifetime::Millis(5)));
+    let deletes =
+        ["absent", "live", "expired", "live"].map(|it| write(it, Action::DeleteIfPresent));
+    let batch = Command::Batch(deletes.into());
+    assert_eq!(batch.since(), crate::Level::FAILURE_ISOLATION);
+    assert_eq!(batch.room(), Some(crate::partition::Room::ToMakeRoom));
+    let mut results = vec![WriteResult::Checked; 4];
+    results[1] = WriteResult::Deleted(Version(3));
+    let outcome = WriteOutcome::Settled { settled: Settled::All(results), is_repeat: false };
+    assert_eq!(partition.at(5).apply(batch), outcome);
+    assert_eq!((partition.value("live"), partition.state.version), (None, Version(3)));
+}
+
+#[test]
 fn a_write_that_is_sent_again_gets_the_first_answer() {
     let mut partition = Partition::default();
     let count = |taken_ms| {
@@ -426,6 +443,7 @@ fn any_action() -> impl Strategy<Value = Action> {
     prop_oneof![
         (0..9_u8, any_lifetime()).prop_map(|(value, lifetime)| put(&value.to_string(), lifetime)),
         Just(Action::Delete),
+        Just(Action::DeleteIfPresent),
         (any_lifetime()).prop_map(|lifetime| Action::Increment { by: 1, lifetime }),
         any_lifetime().prop_map(|lifetime| Action::Touch { lifetime }),
         Just(Action::Append {
