@@ -64,6 +64,12 @@ pub(crate) fn reset(lua: &Lua, memory_bytes_max: usize) {
     lua.set_app_data(Budget { instructions: 0, deadline, memory_bytes_max, halt: None });
 }
 
+/// Ends the current run at this time, if that is before its own time limit.
+pub(crate) fn limit_time(lua: &Lua, deadline: Instant) {
+    let mut budget = budget(lua);
+    budget.deadline = budget.deadline.min(deadline);
+}
+
 /// The memory limit of the current run. Library functions apply it to the buffers that they fill outside of Lua.
 pub(crate) fn memory_bytes_max(lua: &Lua) -> usize {
     budget(lua).memory_bytes_max

@@ -1,6 +1,7 @@
 //! The interpreter: its setup, its cache of compiled scripts, and the steps of a run.
 
 use std::collections::HashMap;
+use std::time::Instant;
 
 use bytes::Bytes;
 use kvredis::Reply;
@@ -37,6 +38,7 @@ pub struct Lua {
     /// The memory in use after the last full collection.
     live_bytes: usize,
     memory_bytes_max: usize,
+    deadline: Option<Instant>,
 }
 
 /// The interpreter could not be created.
@@ -74,6 +76,7 @@ impl Lua {
             cache_bytes: 0,
             live_bytes: state.used_memory(),
             memory_bytes_max: MEMORY_BYTES_MAX,
+            deadline: None,
             state,
         })
     }
@@ -81,6 +84,11 @@ impl Lua {
     /// Sets the memory limit of the next runs, up to [`MEMORY_BYTES_MAX`].
     pub fn limit_memory(&mut self, bytes: usize) {
         self.memory_bytes_max = bytes.min(MEMORY_BYTES_MAX);
+    }
+
+    /// Halts the next runs at this time, if that is before their own time limit.
+    pub fn limit_time(&mut self, deadline: Option<Instant>) {
+        self.deadline = deadline;
     }
 
     fn function(&mut self, script: &Script) -> Result<Function, Reply> {
@@ -106,6 +114,9 @@ impl Lua {
     /// Gives the next run its own limits, settings and arguments.
     fn prepare(&self, keys: &[Bytes], arguments: &[Bytes]) -> mlua::Result<()> {
         budget::reset(&self.state, self.memory_bytes_max);
+        if let Some(deadline) = self.deadline {
+            budget::limit_time(&self.state, deadline);
+        }
         library::reset(&self.state);
         // Setting the hook again also restarts its count. Coroutines inherit it.
         let triggers = HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS);

@@ -208,6 +208,15 @@ fn a_script_that_exceeds_a_lowered_memory_limit_can_run_again_with_the_full_limi
 }
 
 #[test]
+fn a_deadline_halts_a_script_until_it_is_lifted() {
+    let (mut lua, code) = (Lua::new().unwrap(), "for i = 1, 1000 do end return 1");
+    lua.limit_time(Some(Instant::now()));
+    assert!(run(&mut lua, code).is_err());
+    lua.limit_time(None);
+    assert_eq!(run(&mut lua, code), Ok(Reply::Number(1)));
+}
+
+#[test]
 fn endless_loops_are_halted() {
     let scripts = [
         "while true do end",
