@@ -70,7 +70,8 @@ fn run(state: &mut PartitionState, rows: &mut RecordMap, transaction: &Transacti
         Ok(record.filter(|it: &Record| it.head().is_live(NOW_MS)))
     };
     let mut round = Round::new(CONTEXT, &mut source);
-    let ran = LUA.with_borrow_mut(|lua| round.run(transaction, lua)).expect("it runs alone");
+    let ran =
+        LUA.with_borrow_mut(|lua| round.run(transaction, lua, &|_| true)).expect("it runs alone");
     let batch = Command::Batch(round.into_batch());
     assert!(matches!(Event::of(rows.apply(state, batch)), Some(Event::Written(_))));
     match ran.verdict {

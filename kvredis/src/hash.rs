@@ -1,16 +1,14 @@
 //! Hashes. A hash is one value: a JSON object of strings, with the content type [`CONTENT_TYPE`].
-//!
-//! A field or value that is not UTF-8, or that starts with `base64:`, is stored as `base64:` and its standard base64.
+
+mod json;
 
 use std::borrow::Cow;
+use std::collections::HashSet;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use indexmap::IndexMap;
 use kvcore::partition::Record;
 use rand::Rng;
-use serde::Serializer;
 
 use crate::number::{Float, integer};
 use crate::reply::Reply;
@@ -18,7 +16,6 @@ use crate::{glob, strings};
 
 /// The content type that makes a value a hash.
 pub const CONTENT_TYPE: &str = "application/vnd.ringkv.hash+json";
-const BINARY: &str = "base64:";
 
 /// Whether a record holds a hash.
 #[must_use]
@@ -34,7 +31,8 @@ pub fn type_of(record: &Record) -> &'static str {
 
 /// The stored value of a hash with these fields; none if it has no field.
 pub fn encode(fields: impl IntoIterator<Item = (Bytes, Bytes)>) -> Option<Bytes> {
-    Hash(fields.into_iter().collect()).encode()
+    let fields: IndexMap<_, _> = fields.into_iter().collect();
+    (!fields.is_empty()).then(|| json::encode(fields.iter(), 0))
 }
 
 /// A command that reads a hash.
@@ -84,50 +82,108 @@ pub enum HashWrite {
     AddFloat(Bytes, Float),
 }
 
-/// The fields of a hash, in insertion order.
+impl HashRead {
+    /// Answers from a record. Only a command that can return any field parses all of them.
+    pub(crate) fn answer(&self, record: Option<&Record>) -> Result<Reply, Reply> {
+        let mut wanted: Vec<&[u8]> = match self {
+            Self::Get(field) | Self::Exists(field) | Self::ValueLength(field) => vec![&field[..]],
+            Self::GetMany(fields) => fields.iter().map(|field| &field[..]).collect(),
+            Self::Length => {
+                let mut fields = HashSet::new();
+                decode(record, |field, _| _ = fields.insert(field))?;
+                return Ok(Reply::count(fields.len()));
+            }
+            Self::All | Self::Fields | Self::Values | Self::Scan(_) | Self::Random { .. } => {
+                return Ok(Hash::of(record)?.read(self));
+            }
+        };
+        wanted.sort_unstable();
+        Ok(Hash::select(record, |field| wanted.binary_search(&field).is_ok())?.read(self))
+    }
+}
+
+/// A parsed hash. A command on some fields costs the same however many others there are.
 #[derive(Debug, Default)]
-pub(crate) struct Hash(IndexMap<Bytes, Bytes>);
+pub(crate) struct Hash {
+    fields: IndexMap<Bytes, Entry>,
+    /// The sum of [`Entry::bytes`].
+    entry_bytes: usize,
+    inserted: u64,
+    /// Whether a deletion has moved a field. The insertion order is restored only when a command needs it.
+    is_shuffled: bool,
+}
+
+#[derive(Debug)]
+struct Entry {
+    value: Bytes,
+    /// Its rank in the insertion order.
+    sequence: u64,
+    /// What it adds to the stored form.
+    bytes: usize,
+}
 
 impl Hash {
+    /// The memory of a parsed field beyond its text, roughly: its entry, its index slot and two allocations.
+    const FIELD_OVERHEAD_BYTES: usize = 128;
+
     /// The hash in a record. A missing key is an empty hash.
     pub fn of(record: Option<&Record>) -> Result<Self, Reply> {
-        let Some(record) = record else { return Ok(Self::default()) };
-        if !is_hash(record) {
-            return Err(Reply::Error(strings::WRONG_TYPE.to_owned()));
-        }
-        let object = serde_json::from_slice::<IndexMap<String, String>>(&record.value).ok();
-        let pair = |(field, value)| Some((from_text(field)?, from_text(value)?));
-        let fields = object.and_then(|object| object.into_iter().map(pair).collect());
-        let invalid =
-            "the value has the content type of a hash, but is not a JSON object of strings";
-        fields.map(Self).ok_or_else(|| Reply::error(invalid))
+        Self::select(record, |_| true)
     }
 
-    /// The value to store; none if the key is to be deleted.
-    pub fn encode(&self) -> Option<Bytes> {
-        let mut json = serde_json::Serializer::new(Vec::new());
-        let pairs = self.0.iter().map(|(field, value)| (to_text(field), to_text(value)));
-        json.collect_map(pairs).expect("strings are written to memory");
-        (!self.0.is_empty()).then(|| json.into_inner().into())
+    fn select(record: Option<&Record>, is_wanted: impl Fn(&[u8]) -> bool) -> Result<Self, Reply> {
+        let mut hash = Self::default();
+        decode(record, |field, value| {
+            // Copies, so that a short reply does not keep the whole record in memory.
+            if is_wanted(&field) {
+                hash.insert(field.into_owned().into(), value.into_owned().into());
+            }
+        })?;
+        Ok(hash)
     }
 
-    pub fn read(&self, read: &HashRead) -> Reply {
+    /// Whether it has no field, so that its key does not exist.
+    pub fn is_empty(&self) -> bool {
+        self.fields.is_empty()
+    }
+
+    /// The length of its stored form.
+    pub fn stored_bytes(&self) -> usize {
+        1 + self.entry_bytes
+    }
+
+    /// The memory that it takes beyond its stored form, roughly.
+    pub fn overhead_bytes(&self) -> usize {
+        self.fields.len() * Self::FIELD_OVERHEAD_BYTES
+    }
+
+    /// The stored form.
+    pub fn encode(&mut self) -> Bytes {
+        let capacity = self.stored_bytes();
+        json::encode(self.in_order(), capacity)
+    }
+
+    pub fn read(&mut self, read: &HashRead) -> Reply {
         let bulk = |bytes: &Bytes| Reply::Bulk(bytes.clone());
-        let get = |field: &Bytes| self.0.get(field).map_or(Reply::Null, bulk);
+        let get = |field: &Bytes| self.get(field).map_or(Reply::Null, bulk);
         match read {
             HashRead::Get(field) => get(field),
             HashRead::GetMany(fields) => Reply::Array(fields.iter().map(get).collect()).bounded(),
-            HashRead::Exists(field) => Reply::flag(self.0.contains_key(field)),
-            HashRead::ValueLength(field) => Reply::count(self.0.get(field).map_or(0, Bytes::len)),
-            HashRead::Length => Reply::count(self.0.len()),
-            HashRead::All => {
-                Reply::Map(self.0.iter().map(|(field, value)| (bulk(field), bulk(value))).collect())
+            HashRead::Exists(field) => Reply::flag(self.fields.contains_key(field)),
+            HashRead::ValueLength(field) => Reply::count(self.get(field).map_or(0, Bytes::len)),
+            HashRead::Length => Reply::count(self.fields.len()),
+            HashRead::All => Reply::Map(
+                self.in_order().map(|(field, value)| (bulk(field), bulk(value))).collect(),
+            ),
+            HashRead::Fields => {
+                Reply::Array(self.in_order().map(|(field, _)| bulk(field)).collect())
             }
-            HashRead::Fields => Reply::Array(self.0.keys().map(bulk).collect()),
-            HashRead::Values => Reply::Array(self.0.values().map(bulk).collect()),
+            HashRead::Values => {
+                Reply::Array(self.in_order().map(|(_, value)| bulk(value)).collect())
+            }
             HashRead::Scan(pattern) => {
                 let matches = |field| pattern.as_ref().is_none_or(|it| glob::matches(it, field));
-                let found = self.0.iter().filter(|(field, _)| matches(field));
+                let found = self.in_order().filter(|(field, _)| matches(field));
                 let found = found.flat_map(|(field, value)| [bulk(field), bulk(value)]);
                 Reply::Array(vec![Reply::text("0"), Reply::Array(found.collect())])
             }
@@ -136,15 +192,15 @@ impl Hash {
     }
 
     fn random(&self, count: Option<i32>, with_values: bool) -> Reply {
-        let (mut rng, length) = (rand::rng(), self.0.len());
+        let (mut rng, length) = (rand::rng(), self.fields.len());
         let wanted = count.map_or(1, |count| count.unsigned_abs() as usize);
         let indexes = match count {
             Some(..0) if length > 0 => (0..wanted).map(|_| rng.random_range(0..length)).collect(),
             _ => rand::seq::index::sample(&mut rng, length, wanted.min(length)).into_vec(),
         };
-        let chosen = indexes.into_iter().filter_map(|index| self.0.get_index(index));
+        let chosen = indexes.into_iter().filter_map(|index| self.fields.get_index(index));
         let mut pairs =
-            chosen.map(|(field, value)| (Reply::Bulk(field.clone()), Reply::Bulk(value.clone())));
+            chosen.map(|(field, it)| (Reply::Bulk(field.clone()), Reply::Bulk(it.value.clone())));
         match (count, with_values) {
             (None, _) => pairs.next().map_or(Reply::Null, |(field, _)| field),
             (Some(_), false) => Reply::Array(pairs.map(|(field, _)| field).collect()),
@@ -152,76 +208,113 @@ impl Hash {
         }
     }
 
-    /// Returns the reply, and whether the hash has to be stored.
-    pub fn write(&mut self, write: &HashWrite) -> Result<(Reply, bool), Reply> {
-        let before = self.0.len();
+    /// Returns the reply, and whether the hash has to be stored. An error leaves the hash unchanged, also if its stored
+    /// form would exceed `bytes_max`.
+    pub fn write(&mut self, write: &HashWrite, bytes_max: usize) -> Result<(Reply, bool), Reply> {
         Ok(match write {
-            HashWrite::Set(pairs) => {
-                self.0.extend(pairs.iter().cloned());
-                (Reply::count(self.0.len() - before), true)
-            }
-            HashWrite::SetMany(pairs) => {
-                self.0.extend(pairs.iter().cloned());
-                (Reply::OK, true)
+            HashWrite::Set(pairs) => (Reply::count(self.set(pairs, bytes_max)?), true),
+            HashWrite::SetMany(pairs) => self.set(pairs, bytes_max).map(|_| (Reply::OK, true))?,
+            HashWrite::Create(field, _) if self.fields.contains_key(field) => {
+                (Reply::flag(false), false)
             }
             HashWrite::Create(field, value) => {
-                self.0.entry(field.clone()).or_insert_with(|| value.clone());
-                (Reply::count(self.0.len() - before), self.0.len() > before)
+                (Reply::count(self.set(&[(field.clone(), value.clone())], bytes_max)?), true)
             }
             HashWrite::Delete(fields) => {
-                let fields: std::collections::HashSet<&Bytes> = fields.iter().collect();
-                self.0.retain(|field, _| !fields.contains(field));
-                (Reply::count(before - self.0.len()), self.0.len() < before)
+                let count = self.delete(fields, bytes_max)?;
+                (Reply::count(count), count > 0)
             }
             HashWrite::Add(field, by) => {
-                let number = self.0.get(field).map_or(Some(0), |value| integer(value));
+                let number = self.get(field).map_or(Some(0), |value| integer(value));
                 let number = number.ok_or_else(|| Reply::error("hash value is not an integer"))?;
                 let sum = number.checked_add(*by).ok_or_else(|| Reply::error(strings::OVERFLOW))?;
-                self.0.insert(field.clone(), sum.to_string().into());
+                self.set(&[(field.clone(), sum.to_string().into())], bytes_max)?;
                 (Reply::Number(sum), true)
             }
             HashWrite::AddFloat(field, by) => {
                 let invalid = || Reply::error("hash value is not a float");
-                let number = self.0.get(field).map(|value| Float::parse(value).ok_or_else(invalid));
+                let number = self.get(field).map(|value| Float::parse(value).ok_or_else(invalid));
                 let sum = by.added_to(number.transpose()?.as_ref())?;
-                self.0.insert(field.clone(), sum.clone());
+                self.set(&[(field.clone(), sum.clone())], bytes_max)?;
                 (Reply::Bulk(sum), true)
             }
         })
     }
-}
 
-fn to_text(bytes: &[u8]) -> Cow<'_, str> {
-    match std::str::from_utf8(bytes) {
-        Ok(text) if !text.starts_with(BINARY) => text.into(),
-        _ => format!("{BINARY}{}", STANDARD.encode(bytes)).into(),
+    /// Returns the number of new fields.
+    fn set(&mut self, pairs: &[(Bytes, Bytes)], bytes_max: usize) -> Result<usize, Reply> {
+        // A repeated field has its first position and its last value.
+        let pairs: IndexMap<_, _> = pairs.iter().map(|(field, value)| (field, value)).collect();
+        let added: usize = pairs.iter().map(|(field, value)| json::pair_bytes(field, value)).sum();
+        let replaced = self.bytes_of(pairs.keys().copied());
+        check_length(self.stored_bytes() + added - replaced, bytes_max)?;
+        let before = self.fields.len();
+        pairs.into_iter().for_each(|(field, value)| self.insert(field.clone(), value.clone()));
+        Ok(self.fields.len() - before)
+    }
+
+    /// Returns the number of deleted fields.
+    fn delete(&mut self, fields: &[Bytes], bytes_max: usize) -> Result<usize, Reply> {
+        let present: HashSet<_> =
+            fields.iter().filter(|it| self.fields.contains_key(*it)).collect();
+        if present.is_empty() {
+            return Ok(0);
+        }
+        let deleted = self.bytes_of(present.iter().copied());
+        // The limit may have been lowered since the hash was stored.
+        check_length(self.stored_bytes() - deleted, bytes_max)?;
+        for field in &present {
+            self.fields.swap_remove(*field);
+        }
+        (self.entry_bytes, self.is_shuffled) = (self.entry_bytes - deleted, true);
+        Ok(present.len())
+    }
+
+    fn insert(&mut self, field: Bytes, value: Bytes) {
+        let bytes = json::pair_bytes(&field, &value);
+        self.inserted += 1;
+        let new = Entry { value: Bytes::new(), sequence: self.inserted, bytes: 0 };
+        let entry = self.fields.entry(field).or_insert(new);
+        self.entry_bytes = self.entry_bytes + bytes - entry.bytes;
+        (entry.value, entry.bytes) = (value, bytes);
+    }
+
+    fn get(&self, field: &Bytes) -> Option<&Bytes> {
+        self.fields.get(field).map(|entry| &entry.value)
+    }
+
+    fn bytes_of<'a>(&self, fields: impl Iterator<Item = &'a Bytes>) -> usize {
+        fields.filter_map(|field| self.fields.get(field)).map(|entry| entry.bytes).sum()
+    }
+
+    /// The fields and their values in insertion order.
+    fn in_order(&mut self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
+        if std::mem::take(&mut self.is_shuffled) {
+            self.fields.sort_by(|_, one, _, other| one.sequence.cmp(&other.sequence));
+        }
+        self.fields.iter().map(|(field, entry)| (field, &entry.value))
     }
 }
 
-fn from_text(text: String) -> Option<Bytes> {
-    match text.strip_prefix(BINARY) {
-        Some(encoded) => STANDARD.decode(encoded).ok().map(Bytes::from),
-        None => Some(text.into()),
+/// Passes each field of a record's hash and its value to `visit`.
+fn decode<'a>(
+    record: Option<&'a Record>,
+    visit: impl FnMut(Cow<'a, [u8]>, Cow<'a, [u8]>),
+) -> Result<(), Reply> {
+    let Some(record) = record else { return Ok(()) };
+    if !is_hash(record) {
+        return Err(Reply::Error(strings::WRONG_TYPE.to_owned()));
+    }
+    let invalid = "the value has the content type of a hash, but is not a JSON object of strings";
+    json::decode(&record.value, visit).ok_or_else(|| Reply::error(invalid))
+}
+
+fn check_length(bytes: usize, bytes_max: usize) -> Result<(), Reply> {
+    match bytes <= bytes_max {
+        true => Ok(()),
+        false => Err(Reply::error(format_args!("{} of {bytes_max} bytes", strings::HASH_TOO_LONG))),
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use kvcore::Version;
-
-    use super::*;
-
-    #[test]
-    fn the_stored_form_is_the_documented_one() {
-        let pairs: [(&[u8], &[u8]); 3] = [(b"name", b"Ada"), (b"\xff", b"base64:"), (b"", b"\"")];
-        let hash = Hash(pairs.map(|(field, value)| (field.into(), value.into())).into());
-        let value = hash.encode().unwrap();
-        assert_eq!(value, r#"{"name":"Ada","base64:/w==":"base64:YmFzZTY0Og==","":"\""}"#);
-        let content_type = Some(CONTENT_TYPE.to_owned());
-        let record = Record { version: Version(1), expires_at_ms: None, content_type, value };
-        assert_eq!(Hash::of(Some(&record)).unwrap().0, hash.0);
-        for invalid in ["[]", r#"{"a":1}"#, r#"{"a":"base64:!"}"#] {
-            assert!(Hash::of(Some(&Record { value: invalid.into(), ..record.clone() })).is_err());
-        }
-    }
-}
+mod tests;

@@ -6,7 +6,7 @@
 
 mod look;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use kvcore::partition::{
     Action, Command, Condition, Lifetime, Record, Settled, Write, WriteOutcome, WriteResult,
 };
@@ -18,6 +18,7 @@ use crate::number::Float;
 use crate::reply::Reply;
 use crate::strings;
 pub use look::Look;
+pub(crate) use look::range;
 
 /// What a step may depend on beside the key.
 #[derive(Clone, Copy, Debug)]
@@ -331,8 +332,10 @@ impl Operation {
                 if part.is_empty() {
                     return Ok(Effect::Answer(Reply::count(before.len())));
                 }
-                let value = overwritten(before, *offset, part, context)?;
-                replace(value.clone(), content_type(), Reply::count(value.len()))
+                let mut value = before.to_vec();
+                overwrite(&mut value, *offset, part, context)?;
+                let length = Reply::count(value.len());
+                replace(value.into(), content_type(), length)
             }
             Deed::AddFloat(by) => {
                 let invalid = || Reply::error(strings::NOT_A_FLOAT);
@@ -340,21 +343,17 @@ impl Operation {
                 let sum = by.added_to(number.transpose()?.as_ref())?;
                 replace(sum.clone(), content_type(), Reply::Bulk(sum))
             }
-            Deed::ReadHash(read) => Effect::Answer(Hash::of(record)?.read(read)),
+            Deed::ReadHash(read) => Effect::Answer(read.answer(record)?),
             Deed::WriteHash(write) => {
                 let mut hash = Hash::of(record)?;
-                let (reply, has_changed) = hash.write(write)?;
-                match has_changed.then(|| hash.encode()) {
-                    None => Effect::Answer(reply),
-                    Some(None) => Effect::Replace(self.write(Action::Delete, unchanged), reply),
-                    Some(Some(value)) if value.len() > context.value_bytes_max => {
-                        return Err(Reply::error(format_args!(
-                            "{} of {} bytes",
-                            strings::HASH_TOO_LONG,
-                            context.value_bytes_max
-                        )));
+                match hash.write(write, context.value_bytes_max)? {
+                    (reply, false) => Effect::Answer(reply),
+                    (reply, true) if hash.is_empty() => {
+                        Effect::Replace(self.write(Action::Delete, unchanged), reply)
                     }
-                    Some(Some(value)) => replace(value, Some(hash::CONTENT_TYPE.to_owned()), reply),
+                    (reply, true) => {
+                        replace(hash.encode(), Some(hash::CONTENT_TYPE.to_owned()), reply)
+                    }
                 }
             }
             Deed::Expire(ends, rule) if record.is_some() && rule.allows(expires_at_ms, *ends) => {
@@ -475,22 +474,21 @@ impl Operation {
     }
 }
 
-/// A value with a part written over it, padded with zeros.
-fn overwritten(
-    before: &[u8],
+/// Writes a part over a value, which is padded with zeros. An error leaves the value unchanged.
+pub(crate) fn overwrite(
+    value: &mut Vec<u8>,
     offset: usize,
     part: &[u8],
     context: &Context,
-) -> Result<Bytes, Reply> {
+) -> Result<(), Reply> {
     let end = offset.saturating_add(part.len());
-    let length = end.max(before.len());
+    let length = end.max(value.len());
     if length > context.value_bytes_max {
         return Err(Reply::error(strings::TOO_LONG));
     }
-    let mut value = BytesMut::from(before);
     value.resize(length, 0);
     value[offset..end].copy_from_slice(part);
-    Ok(value.freeze())
+    Ok(())
 }
 
 pub(crate) fn wrong_type() -> Reply {

@@ -7,9 +7,11 @@
 //! Invariants:
 //! - no [`Verdict`] may reach a client before the round's batch has been applied, if the round has one;
 //! - if a condition of the batch fails, nothing has happened, and the transactions can run again;
-//! - a transaction that exceeds a limit leaves nothing in the round.
+//! - a transaction that exceeds a limit, or that its [`Guard`] stops, leaves nothing in the round.
 
 mod commands;
+mod drafts;
+mod edits;
 mod workspace;
 
 use bytes::Bytes;
@@ -108,7 +110,13 @@ pub enum NotRun {
     Full,
     /// The source could not read a key.
     Unreadable,
+    /// Its [`Guard`] has stopped it.
+    Interrupted,
 }
+
+/// Decides before each command, also of a script, whether a transaction continues. The argument is the extra memory
+/// that the transaction takes to keep several hashes parsed, in bytes.
+pub type Guard<'a> = dyn Fn(usize) -> bool + 'a;
 
 /// Why a transaction stops, and its writes are discarded.
 #[derive(Debug)]
@@ -118,6 +126,7 @@ enum Stop {
     Rejected(Reply),
     Elsewhere(Bytes),
     Unreadable,
+    Interrupted,
 }
 
 /// Transactions that share a private copy and a batch.
@@ -141,12 +150,13 @@ impl<'a> Round<'a> {
         &mut self,
         transaction: &Transaction,
         interpreter: &mut dyn Interpreter,
+        guard: &Guard<'_>,
     ) -> Result<Ran, NotRun> {
         if self.reply_bytes > REPLY_BYTES_MAX {
             return Err(NotRun::Full);
         }
         let is_alone = self.workspace.is_empty();
-        let stop = match self.execute(transaction, interpreter) {
+        let stop = match self.execute(transaction, interpreter, guard) {
             Ok(verdict) => {
                 self.reply_bytes += verdict.size();
                 return Ok(Ran { verdict, has_written: self.workspace.keep() });
@@ -157,6 +167,7 @@ impl<'a> Round<'a> {
         let verdict = match stop {
             Stop::Full(_) if !is_alone => return Err(NotRun::Full),
             Stop::Unreadable => return Err(NotRun::Unreadable),
+            Stop::Interrupted => return Err(NotRun::Interrupted),
             Stop::Full(error) | Stop::Rejected(error) => Verdict::Rejected(error),
             Stop::Elsewhere(key) => Verdict::Elsewhere(key),
         };
@@ -167,13 +178,14 @@ impl<'a> Round<'a> {
         &mut self,
         transaction: &Transaction,
         interpreter: &mut dyn Interpreter,
+        guard: &Guard<'_>,
     ) -> Result<Verdict, Stop> {
         let origin = |database| Origin { now_ms: self.workspace.context().now_ms, database };
         let steps = transaction.steps.iter();
         let calls: Vec<_> =
             steps.map(|it| (parse(&it.words, origin(it.database)), it.database)).collect();
         let (workspace, rejected) = (&mut self.workspace, &mut self.rejected);
-        let mut executor = Executor { workspace, transaction, rejected };
+        let mut executor = Executor { workspace, transaction, rejected, guard };
         for (key, condition) in &transaction.watched {
             executor.require_tag(key)?;
             if !executor.workspace.is_unchanged(key, *condition)? {
@@ -192,6 +204,7 @@ impl<'a> Round<'a> {
             }
             replies.push(reply);
         }
+        executor.workspace.close_all();
         executor.workspace.check_size()?;
         Ok(Verdict::Committed(replies))
     }

@@ -232,6 +232,28 @@ async fn a_script_runs_through_any_node_and_changes_nothing_beyond_its_limits() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transaction_that_runs_out_of_time_changes_nothing_and_frees_its_tag()
+-> anyhow::Result<()> {
+    let mut cluster = Cluster::start(options()).await?;
+    let gateway = Gateway::add(&mut cluster, &["--request-timeout", "1s"]).await?;
+    let mut redis = gateway.connect().await?;
+    // Each script keeps to its limits. Together they take minutes.
+    let mut lines = vec!["MULTI", "INCR n"];
+    lines.extend(["EVAL 'for i = 1, 15000000 do end' 1 n"; 2000]);
+    lines.push("EXEC");
+    // On a busy machine the reply may come too late, and the outcome is then reported as unknown.
+    wait_for("a definite error", READY_DEADLINE, async || {
+        let reply = redis.pipeline(&lines).await.map_err(|it| it.to_string())?.pop();
+        let is_definite = |it: &String| it.starts_with("-ERR not executed: the transaction");
+        reply.clone().filter(is_definite).ok_or_else(|| format!("{reply:?}"))
+    })
+    .await?;
+    let mut redis = Gateway::add(&mut cluster, &[]).await?.connect().await?;
+    redis.expect("INCR n -> :1").await?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_script_is_held_to_the_prefixes_of_its_token() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(ClusterOptions { is_secure: true, ..options() }).await?;
     let gateway = Gateway::add(&mut cluster, &[]).await?;

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Instant;
 
 use bytes::Bytes;
 use kvlua::{Lua, MEMORY_BYTES_MAX};
@@ -105,6 +106,8 @@ impl Scripts {
             lua: None,
             memory_bytes_max: MEMORY_BYTES_MAX,
             needs_more_memory: false,
+            deadline: None,
+            is_late: false,
             _permit: permit,
         }
     }
@@ -116,6 +119,8 @@ pub(crate) struct Lease {
     lua: Option<Lua>,
     memory_bytes_max: usize,
     needs_more_memory: bool,
+    deadline: Option<Instant>,
+    is_late: bool,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -128,6 +133,16 @@ impl Lease {
     /// Whether a script was halted at a lowered memory limit. It must run again with the full limit.
     pub fn needs_more_memory(&self) -> bool {
         self.needs_more_memory
+    }
+
+    /// Halts its next scripts at this time.
+    pub fn limit_time(&mut self, deadline: Instant) {
+        (self.deadline, self.is_late) = (Some(deadline), false);
+    }
+
+    /// Whether a script was halted at that time.
+    pub fn is_late(&self) -> bool {
+        self.is_late
     }
 
     fn lua(&mut self) -> Result<&mut Lua, Reply> {
@@ -149,10 +164,12 @@ impl Interpreter for Lease {
         arguments: &[Bytes],
         host: &mut Host<'_>,
     ) -> Result<Reply, Halt> {
-        let bytes_max = self.memory_bytes_max;
+        let (bytes_max, deadline) = (self.memory_bytes_max, self.deadline);
         let lua = self.lua().map_err(Halt)?;
         lua.limit_memory(bytes_max);
+        lua.limit_time(deadline);
         let reply = lua.run(script, keys, arguments, host);
+        self.is_late |= reply.is_err() && deadline.is_some_and(|it| Instant::now() >= it);
         self.needs_more_memory |=
             bytes_max < MEMORY_BYTES_MAX && reply.as_ref().is_err_and(kvlua::is_memory_limit);
         reply

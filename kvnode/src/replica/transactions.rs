@@ -33,7 +33,7 @@ use crate::observability::rejections;
 use crate::rpc::messages::PeerRefusal;
 use crate::runtime::clock;
 pub(crate) use queues::TransactionQueues;
-use queues::Waiting;
+use queues::{Waiting, cutoff};
 
 /// A round takes no further transaction after this time, so that a slow script delays few others.
 const ROUND_TIME_MAX: Duration = Duration::from_millis(20);
@@ -82,23 +82,27 @@ impl LocalStore {
         transaction: Transaction,
         deadline: Instant,
     ) -> Option<Verdict> {
-        let transaction = Arc::new(transaction);
+        let (transaction, cutoff) = (Arc::new(transaction), cutoff(deadline));
         let _turn = timeout_at(deadline.into(), self.scripts.turn(None)).await.ok()?;
         for is_large in [false, true] {
             let allowance = self.transactions.allowance(is_large);
             let allowance = timeout_at(deadline.into(), allowance).await.ok()?;
             let mut lease = timeout_at(deadline.into(), self.scripts.lease(true)).await.ok()?;
             lease.limit_memory(allowance.script_bytes);
+            lease.limit_time(cutoff);
             let (context, transaction) = (self.context(), Arc::clone(&transaction));
             let run = move || {
                 let mut source = |_: &Bytes| Err(Unreadable);
                 let mut round = Round::new(context, &mut source);
-                let ran = round.run(&transaction, &mut lease);
+                let ran = round.run(&transaction, &mut lease, &|_| Instant::now() < cutoff);
                 rejections::note_in_scripts(round.rejected());
-                (!lease.needs_more_memory()).then_some(ran)
+                if lease.is_late() || ran == Err(NotRun::Interrupted) {
+                    return Some(Ok(timed_out()));
+                }
+                (!lease.needs_more_memory()).then(|| ran.map(|ran| ran.verdict))
             };
-            if let Some(ran) = tokio::task::spawn_blocking(run).await.ok()? {
-                return ran.ok().map(|ran| ran.verdict);
+            if let Some(verdict) = tokio::task::spawn_blocking(run).await.ok()? {
+                return verdict.ok();
             }
         }
         None
@@ -136,8 +140,7 @@ impl LocalStore {
         let mut lease = self.scripts.lease(has_script).await;
         lease.limit_memory(allowance.script_bytes);
         let permit = self.transactions.thread().await;
-        // Their clients have timed out meanwhile.
-        waiting.retain(|it| it.deadline > Instant::now());
+        waiting.retain(Waiting::is_awaited);
         let read_bytes_max = allowance.read_bytes;
         let (store, runtime) = (self.clone(), Handle::current());
         let prepare = move || {
@@ -185,20 +188,35 @@ impl LocalStore {
         };
         let (mut round, began) = (Round::new(self.context(), &mut source), Instant::now());
         let mut ran = Vec::with_capacity(rest.len());
+        // The earliest cutoff of the transactions that have run. Later ones must leave them time to commit.
+        let mut commit_by: Option<Instant> = None;
         while let Some(mut waiting) = rest.pop_front() {
-            let result = round.run(&waiting.transaction, &mut lease);
-            if read_bytes.get() > read_bytes_max || lease.needs_more_memory() {
+            let until = commit_by.map_or(waiting.cutoff, |it| it.min(waiting.cutoff));
+            let is_large = Cell::new(false);
+            let guard = |extra_bytes: usize| {
+                is_large.set(read_bytes.get() + extra_bytes > read_bytes_max);
+                !is_large.get() && Instant::now() < until && waiting.is_awaited()
+            };
+            lease.limit_time(until);
+            let result = round.run(&waiting.transaction, &mut lease, &guard);
+            if is_large.get() || read_bytes.get() > read_bytes_max || lease.needs_more_memory() {
                 // It was stopped, and has left nothing in the round.
                 waiting.is_large = true;
                 rest.push_front(waiting);
                 break;
             }
-            match result {
-                Ok(result) => ran.push((waiting, result)),
+            match if lease.is_late() { Err(NotRun::Interrupted) } else { result } {
+                Ok(result) => {
+                    commit_by = Some(until);
+                    ran.push((waiting, result));
+                }
+                Err(NotRun::Interrupted) if Instant::now() >= waiting.cutoff => {
+                    waiting.answer(Ok(timed_out()));
+                }
                 Err(NotRun::Unreadable) => {
                     waiting.answer(Err(failure.take().unwrap_or(PeerRefusal::NotNow)));
                 }
-                Err(NotRun::Full) => {
+                Err(NotRun::Full | NotRun::Interrupted) => {
                     rest.push_front(waiting);
                     break;
                 }
@@ -290,4 +308,11 @@ impl LocalStore {
             self.core.write(partition, command, reply);
         }
     }
+}
+
+/// The verdict on a transaction that was stopped at its [`cutoff`]. Clients do not retry this error automatically.
+fn timed_out() -> Verdict {
+    Verdict::Rejected(kvredis::Reply::error(
+        "not executed: the transaction or script did not finish within the request timeout; nothing was changed",
+    ))
 }

@@ -63,8 +63,8 @@ impl Look {
     }
 }
 
-/// The part of a value between two places, both included.
-fn range(value: &Bytes, first: i64, last: i64) -> Bytes {
+/// The part of a value between two places, both included. It is a copy, so that it does not keep a long value in memory.
+pub(crate) fn range(value: &[u8], first: i64, last: i64) -> Bytes {
     let length = i64::try_from(value.len()).expect("it is in memory");
     if first < 0 && last < 0 && first > last {
         return Bytes::new();
@@ -75,5 +75,5 @@ fn range(value: &Bytes, first: i64, last: i64) -> Bytes {
         return Bytes::new();
     }
     let place = |at: i64| usize::try_from(at).expect("it lies within the value");
-    value.slice(place(first)..=place(last))
+    Bytes::copy_from_slice(&value[place(first)..=place(last)])
 }

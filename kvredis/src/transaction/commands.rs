@@ -4,8 +4,9 @@ use bytes::Bytes;
 use kvcore::partition::{Action, Condition, Lifetime, Limits, Write};
 use placement::share_tag;
 
+use super::edits::edit;
 use super::workspace::Workspace;
-use super::{Stop, Transaction};
+use super::{Guard, Stop, Transaction};
 use crate::call::{Call, Combine, Eval, Transfer};
 use crate::database::Database;
 use crate::hash::is_hash;
@@ -19,6 +20,7 @@ pub(super) struct Executor<'e, 'a> {
     pub workspace: &'e mut Workspace<'a>,
     pub transaction: &'e Transaction,
     pub rejected: &'e mut Vec<&'static str>,
+    pub guard: &'e Guard<'e>,
 }
 
 impl Executor<'_, '_> {
@@ -28,6 +30,7 @@ impl Executor<'_, '_> {
         database: Database,
         interpreter: &mut dyn Interpreter,
     ) -> Result<Reply, Stop> {
+        self.proceed()?;
         match call {
             Call::Eval(eval) => self.eval(&eval, database, interpreter),
             call => self.command(call),
@@ -45,6 +48,14 @@ impl Executor<'_, '_> {
         }
     }
 
+    /// Asks the guard whether the next command may run.
+    fn proceed(&self) -> Result<(), Stop> {
+        match (self.guard)(self.workspace.drafts.extra_bytes()) {
+            true => Ok(()),
+            false => Err(Stop::Interrupted),
+        }
+    }
+
     fn eval(
         &mut self,
         eval: &Eval,
@@ -56,7 +67,9 @@ impl Executor<'_, '_> {
         let origin = Origin { now_ms: self.workspace.context().now_ms, database };
         let mut stop = None;
         let mut host = |words: &[Bytes]| {
-            self.called_by_script(words, origin, is_read_only).map_err(|cause| {
+            let reply =
+                self.proceed().and_then(|()| self.called_by_script(words, origin, is_read_only));
+            reply.map_err(|cause| {
                 stop = Some(cause);
                 Halt(Reply::Null)
             })
@@ -142,6 +155,9 @@ impl Executor<'_, '_> {
         if operation.writes_string() && self.workspace.read(key)?.as_ref().is_some_and(is_hash) {
             return Ok(wrong_type());
         }
+        if let Some(reply) = edit(self.workspace, operation)? {
+            return Ok(reply);
+        }
         let (context, mut event) = (self.workspace.context(), Event::Begun);
         loop {
             event = match operation.next(event, &context) {
@@ -169,15 +185,29 @@ impl Executor<'_, '_> {
             return Ok(reply(false));
         }
         let lifetime = record.expires_at_ms.map_or(Lifetime::Unlimited, Lifetime::Until);
-        let action =
-            Action::Put { value: record.value, content_type: record.content_type, lifetime };
-        let condition = if replaces { Condition::Always } else { Condition::Absent };
-        let mut writes = vec![Write { key: to, action, condition, once: None }];
-        let (action, condition) = (Action::Delete, Condition::Always);
-        writes.extend(is_rename.then_some(Write { key: from, action, condition, once: None }));
-        Ok(self
-            .write(writes)?
-            .map_or_else(|error| error, |it| reply(matches!(it, Event::Written(_)))))
+        if !replaces && self.workspace.read(&to)?.is_some() {
+            return Ok(reply(false));
+        }
+        let mut draft = self.workspace.drafts.take(&from);
+        let value = match &mut draft {
+            Some(draft) if draft.is_changed && !is_rename => draft.copy_value(),
+            _ => record.value,
+        };
+        let write = |key: &Bytes, action| Write {
+            key: key.clone(),
+            action,
+            condition: Condition::Always,
+            once: None,
+        };
+        let put = Action::Put { value, content_type: record.content_type, lifetime };
+        let mut writes = vec![write(&to, put)];
+        writes.extend(is_rename.then(|| write(&from, Action::Delete)));
+        let written = self.write(writes)?;
+        if let Some(draft) = draft {
+            // A draft moves with its key.
+            self.workspace.open(if is_rename && written.is_ok() { &to } else { &from }, draft)?;
+        }
+        Ok(written.map_or_else(|error| error, |_| reply(true)))
     }
 
     /// Applies writes, unless a value is too long.

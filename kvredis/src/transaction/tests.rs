@@ -1,3 +1,5 @@
+mod cost;
+
 use kvcore::partition::{Action, Command, Lifetime, PartitionState, Record, RecordMap, Records};
 use proptest::prelude::*;
 
@@ -58,15 +60,21 @@ impl Partition {
         record.filter(|record| record.head().is_live(self.state.clock_ms))
     }
 
-    fn prepare(&self, transactions: &[Transaction]) -> (Vec<Result<Verdict, NotRun>>, Vec<Write>) {
-        let mut source = |key: &Bytes| Ok(self.read(key));
-        let context = Context {
+    fn context(&self) -> Context {
+        Context {
             now_ms: self.state.clock_ms,
             value_bytes_max: 1 << 20,
             level: kvcore::Level::NEWEST,
-        };
-        let mut round = Round::new(context, &mut source);
-        let ran = transactions.iter().map(|it| Ok(round.run(it, &mut Commands)?.verdict)).collect();
+        }
+    }
+
+    fn prepare(&self, transactions: &[Transaction]) -> (Vec<Result<Verdict, NotRun>>, Vec<Write>) {
+        let mut source = |key: &Bytes| Ok(self.read(key));
+        let mut round = Round::new(self.context(), &mut source);
+        let ran = transactions
+            .iter()
+            .map(|it| Ok(round.run(it, &mut Commands, &|_| true)?.verdict))
+            .collect();
         (ran, round.into_batch())
     }
 
@@ -216,6 +224,40 @@ fn an_append_to_a_long_value_logs_only_the_new_part() {
 }
 
 proptest! {
+    #[test]
+    fn one_transaction_does_what_a_transaction_for_each_command_does(
+        commands in proptest::collection::vec((any::<bool>(), prop::sample::select(vec![
+            "hset A f 1", "hset A g 2 h 3", "hdel A f", "hdel A g h", "hincrby A f 1", "hsetnx A h x", "hget A f",
+            "hlen A", "hgetall A", "append A 1", "append A ", "setrange A 1 2", "setrange A 9 ", "setrange A 2000000 x",
+            "strlen A", "getrange A 1 -1", "get A", "mget A B", "incr A", "incrbyfloat A 1", "getset A 3", "getdel A",
+            "getex A px 8", "set A 4", "set A 5 nx", "set A 6 xx keepttl", "set A 7 pxat 1", "mset A 8", "msetnx A 1 B 2",
+            "del A", "pexpire A 9", "pexpire A 0", "pexpire A 20 gt", "persist A", "pttl A", "type A", "exists A B",
+            "rename A B", "renamenx A B", "copy A B", "copy A B replace", "rename A A",
+        ])), 0..40),
+        split in 0..40usize,
+    ) {
+        let line = |(swaps, line): (bool, &str)| {
+            let [a, b] = if swaps { ["{t}b", "{t}a"] } else { ["{t}a", "{t}b"] };
+            line.replace('A', a).replace('B', b)
+        };
+        let lines: Vec<_> = commands.into_iter().map(line).collect();
+        let lines: Vec<_> = lines.iter().map(String::as_str).collect();
+        let replies = |verdict| match verdict {
+            Verdict::Committed(replies) => replies,
+            other => panic!("{other:?}"),
+        };
+        let (mut together, mut apart) = (Partition::new(), Partition::new());
+        let (first, second) = lines.split_at(split.min(lines.len()));
+        prop_assert_eq!(
+            [replies(together.run(first)), replies(together.run(second))].concat(),
+            lines.iter().flat_map(|line| replies(apart.run(&[line]))).collect::<Vec<_>>()
+        );
+        let stored = |partition: &Partition| [b"{t}a", b"{t}b"].map(|key| {
+            partition.read(key).map(|it| (it.value, it.content_type, it.expires_at_ms))
+        });
+        prop_assert_eq!(stored(&together), stored(&apart));
+    }
+
     #[test]
     fn one_round_does_what_a_round_for_each_command_does(
         lines in proptest::collection::vec(prop::sample::select(vec![

@@ -1,15 +1,20 @@
-//! The private copy of a round. Writes go through the same `apply` as in a replica.
+//! The private copy of a round. Writes go through the same `apply` as in a replica, except for edits of a
+//! [draft](super::drafts).
+//!
+//! While a key has a changed draft, its pending record has the key's type and expiry, but an empty value.
 
 use std::collections::BTreeMap;
 use std::mem;
 
 use bytes::Bytes;
+use kvcore::Version;
 use kvcore::partition::system::Memory;
 use kvcore::partition::{
     Action, Condition, Lifetime, Limits, PartitionState, Record, RecordHead, Records, Write, apply,
 };
 
 use super::Stop;
+use super::drafts::{Draft, Drafts};
 use crate::operation::{Context, Event, command_of};
 use crate::reply::Reply;
 
@@ -36,12 +41,16 @@ struct Layers {
     kept: Rows,
     /// The writes of the running transaction.
     pending: Rows,
+    /// The bytes of the keys and values in `pending`.
+    pending_bytes: usize,
 }
 
 pub(super) struct Workspace<'a> {
     context: Context,
     source: &'a mut Source<'a>,
     layers: Layers,
+    /// The values that the running transaction works on.
+    pub drafts: Drafts,
     /// The keys that the running transaction has added to `layers.read`.
     loaded: Vec<Bytes>,
     /// Whether a record counts as expired here, although the source has returned it.
@@ -50,8 +59,8 @@ pub(super) struct Workspace<'a> {
 
 impl<'a> Workspace<'a> {
     pub fn new(context: Context, source: &'a mut Source<'a>) -> Self {
-        let (layers, loaded) = Default::default();
-        Self { context, source, layers, loaded, has_expired: false }
+        let (layers, drafts, loaded) = Default::default();
+        Self { context, source, layers, drafts, loaded, has_expired: false }
     }
 
     pub fn context(&self) -> Context {
@@ -62,7 +71,7 @@ impl<'a> Workspace<'a> {
         self.layers.read.is_empty() && self.layers.kept.is_empty()
     }
 
-    /// The live record of a key.
+    /// The live record of a key. Its value is empty if the key has a changed draft.
     pub fn read(&mut self, key: &Bytes) -> Result<Option<Record>, Stop> {
         loop {
             match self.layers.record(key) {
@@ -93,7 +102,7 @@ impl<'a> Workspace<'a> {
         }
     }
 
-    /// Applies writes together or not at all.
+    /// Applies writes together or not at all. If one needs the value of a string, [close](Self::close) its key first.
     pub fn write(&mut self, writes: Vec<Write>) -> Result<Event, Stop> {
         let outcome = loop {
             // A state in which nothing expires lets an unconditional write skip the read.
@@ -103,27 +112,68 @@ impl<'a> Workspace<'a> {
                 Err(missing) => self.load(missing)?,
             }
         };
-        self.check_written([&self.layers.pending])?;
-        Ok(Event::of(outcome).expect("a write without an idempotency key is always settled"))
+        let event =
+            Event::of(outcome).expect("a write without an idempotency key is always settled");
+        if matches!(event, Event::Written(_)) {
+            let replaces = |it: &&Write| matches!(it.action, Action::Put { .. } | Action::Delete);
+            writes.iter().filter(replaces).for_each(|write| drop(self.drafts.take(&write.key)));
+        }
+        self.check_pending()?;
+        Ok(event)
     }
 
-    /// Checks that the batch can take the running transaction.
+    /// Keeps a draft for the next commands on its key.
+    pub fn open(&mut self, key: &Bytes, draft: Draft) -> Result<(), Stop> {
+        if self.drafts.is_full() {
+            self.close_all();
+        }
+        if draft.is_changed {
+            let before = self.read(key)?;
+            let expires_at_ms = before.as_ref().and_then(|record| record.expires_at_ms);
+            let content_type = draft.content_type(before.and_then(|record| record.content_type));
+            let record =
+                Record { version: Version(1), expires_at_ms, content_type, value: Bytes::new() };
+            self.layers.put(key.clone(), record);
+        }
+        self.drafts.put(key.clone(), draft);
+        self.check_pending()
+    }
+
+    /// Moves the value of a key's draft into its record, if it has one.
+    pub fn close(&mut self, key: &Bytes) {
+        if let Some(draft) = self.drafts.take(key).filter(|draft| draft.is_changed) {
+            let record = self.layers.pending.get(key).cloned().flatten();
+            let record = record.expect("a changed draft has a pending record");
+            self.layers.put(key.clone(), Record { value: draft.into_value(), ..record });
+        }
+    }
+
+    /// Closes all drafts.
+    pub fn close_all(&mut self) {
+        self.drafts.keys().iter().for_each(|key| self.close(key));
+    }
+
+    /// Checks that the batch can take the running transaction, whose drafts must be closed.
     pub fn check_size(&self) -> Result<(), Stop> {
-        let Layers { read, kept, pending } = &self.layers;
+        let Layers { read, kept, pending, pending_bytes } = &self.layers;
         let unread = |key: &&Bytes| !read.contains_key(*key);
         let new = pending.keys().filter(|key| !kept.contains_key(*key));
         if read.len() + kept.keys().chain(new).filter(unread).count() > KEYS_MAX {
             return Err(too_many_keys());
         }
-        self.check_written([kept, pending])
+        self.check_written(bytes_of(kept) + pending_bytes)
     }
 
-    fn check_written<const N: usize>(&self, layers: [&Rows; N]) -> Result<(), Stop> {
-        let bytes_max = WRITTEN_BYTES_MAX.max(self.context.value_bytes_max + Limits::KEY_BYTES_MAX);
-        if layers.iter().any(|rows| rows.len() > KEYS_MAX) {
+    fn check_pending(&self) -> Result<(), Stop> {
+        if self.layers.pending.len() > KEYS_MAX {
             return Err(too_many_keys());
         }
-        match layers.into_iter().map(bytes_of).sum::<usize>() <= bytes_max {
+        self.check_written(self.layers.pending_bytes + self.drafts.changed_bytes())
+    }
+
+    fn check_written(&self, bytes: usize) -> Result<(), Stop> {
+        let bytes_max = WRITTEN_BYTES_MAX.max(self.context.value_bytes_max + Limits::KEY_BYTES_MAX);
+        match bytes <= bytes_max {
             true => Ok(()),
             false => Err(exceeds("write", bytes_max, "bytes")),
         }
@@ -134,6 +184,7 @@ impl<'a> Workspace<'a> {
         let pending = mem::take(&mut self.layers.pending);
         let has_written = !pending.is_empty();
         self.layers.kept.extend(pending);
+        (self.layers.pending_bytes, self.drafts) = Default::default();
         self.loaded.clear();
         has_written
     }
@@ -141,13 +192,14 @@ impl<'a> Workspace<'a> {
     /// Forgets what the running transaction has read and written.
     pub fn roll_back(&mut self) {
         self.layers.pending.clear();
+        (self.layers.pending_bytes, self.drafts) = Default::default();
         for key in self.loaded.drain(..) {
             self.layers.read.remove(&key);
         }
     }
 
     pub fn into_batch(self) -> Vec<Write> {
-        let Layers { mut read, kept, pending: _ } = self.layers;
+        let Layers { mut read, kept, .. } = self.layers;
         // One linearizable read is a consistent snapshot.
         if kept.is_empty() && read.len() <= 1 && !self.has_expired {
             return Vec::new();
@@ -199,8 +251,11 @@ fn change(before: Option<Record>, after: Option<Record>) -> Action {
 }
 
 fn bytes_of(rows: &Rows) -> usize {
-    let value_bytes = |record: &Option<Record>| record.as_ref().map_or(0, |it| it.value.len());
-    rows.iter().map(|(key, record)| key.len() + value_bytes(record)).sum()
+    rows.iter().map(|(key, record)| row_bytes(key, record.as_ref())).sum()
+}
+
+fn row_bytes(key: &[u8], record: Option<&Record>) -> usize {
+    key.len() + record.map_or(0, |record| record.value.len())
 }
 
 fn too_many_keys() -> Stop {
@@ -211,6 +266,15 @@ fn exceeds(verb: &str, limit: usize, unit: &str) -> Stop {
     Stop::Full(Reply::error(format_args!(
         "a transaction or script can {verb} at most {limit} {unit}; nothing was changed"
     )))
+}
+
+impl Layers {
+    fn set_pending(&mut self, key: Bytes, record: Option<Record>) {
+        self.pending_bytes += row_bytes(&key, record.as_ref());
+        if let Some(before) = self.pending.insert(key.clone(), record) {
+            self.pending_bytes -= row_bytes(&key, before.as_ref());
+        }
+    }
 }
 
 /// The error is a key that must be loaded first. `apply` reads a key before it writes anything.
@@ -227,11 +291,11 @@ impl Records for Layers {
     }
 
     fn put(&mut self, key: Bytes, record: Record) {
-        self.pending.insert(key, Some(record));
+        self.set_pending(key, Some(record));
     }
 
     fn delete(&mut self, key: Bytes) {
-        self.pending.insert(key, None);
+        self.set_pending(key, None);
     }
 
     fn memory(&self, _: &[u8]) -> Result<Option<Memory>, Bytes> {

@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::mem;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::partition::Command;
@@ -26,6 +26,8 @@ const SMALL_BYTES_MAX: usize = 16 << 10;
 const LARGE_ROUND_BYTES: usize = 128 << 20;
 /// Rounds that run at a time. Each takes a thread.
 const THREADS_MAX: usize = 16;
+/// The longest time that is left for the reply to a transaction that is stopped.
+const REPLY_TIME_MAX: Duration = Duration::from_millis(250);
 
 type Answer = oneshot::Sender<Result<Verdict, PeerRefusal>>;
 type Held = Vec<(Command, ReplyTo)>;
@@ -69,13 +71,26 @@ struct Queue {
 pub(super) struct Waiting {
     pub transaction: Transaction,
     pub deadline: Instant,
+    /// See [`cutoff`].
+    pub cutoff: Instant,
     /// Whether it has exceeded the allowance of an ordinary round.
     pub is_large: bool,
     reply: Answer,
     _memory: Admitted,
 }
 
+/// When a transaction that arrives now is stopped. That is shortly before its deadline, so that its client learns that
+/// nothing was changed, and the writes that wait for it do not time out.
+pub(super) fn cutoff(deadline: Instant) -> Instant {
+    deadline - (deadline.saturating_duration_since(Instant::now()) / 10).min(REPLY_TIME_MAX)
+}
+
 impl Waiting {
+    /// Whether its request has neither timed out nor been cancelled.
+    pub fn is_awaited(&self) -> bool {
+        !self.reply.is_closed() && Instant::now() < self.deadline
+    }
+
     pub fn answer(self, verdict: Result<Verdict, PeerRefusal>) {
         // The client may have timed out.
         let _ = self.reply.send(verdict);
@@ -146,7 +161,9 @@ impl TransactionQueues {
     ) -> bool {
         let mut queues = self.lock();
         let before = queues.len();
-        let waiting = Waiting { transaction, deadline, is_large: false, reply, _memory: memory };
+        let cutoff = cutoff(deadline);
+        let waiting =
+            Waiting { transaction, deadline, cutoff, is_large: false, reply, _memory: memory };
         queues.entry(tag.clone()).or_default().waiting.push_back(waiting);
         self.0.count.store(queues.len(), Ordering::Relaxed);
         queues.len() > before
@@ -177,9 +194,9 @@ impl TransactionQueues {
         tag: &Bytes,
         mut again: VecDeque<Waiting>,
     ) -> Result<VecDeque<Waiting>, Held> {
-        let (mut queues, now) = (self.lock(), Instant::now());
+        let mut queues = self.lock();
         again.extend(queues.get_mut(tag).into_iter().flat_map(|queue| queue.waiting.drain(..)));
-        again.retain(|waiting| waiting.deadline > now);
+        again.retain(Waiting::is_awaited);
         if !again.is_empty() {
             return Ok(again);
         }

@@ -1,0 +1,101 @@
+use kvcore::Version;
+use proptest::prelude::*;
+
+use super::*;
+
+fn record(value: impl Into<Bytes>) -> Record {
+    let content_type = Some(CONTENT_TYPE.to_owned());
+    Record { version: Version(1), expires_at_ms: None, content_type, value: value.into() }
+}
+
+fn reads(field: &Bytes) -> [HashRead; 6] {
+    [
+        HashRead::Get(field.clone()),
+        HashRead::GetMany(vec!["z".into(), field.clone(), "a".into(), field.clone()]),
+        HashRead::Exists(field.clone()),
+        HashRead::ValueLength(field.clone()),
+        HashRead::Length,
+        HashRead::All,
+    ]
+}
+
+#[test]
+fn the_stored_form_is_the_documented_one() {
+    let pairs: [(&[u8], &[u8]); 3] = [(b"name", b"Ada"), (b"\xff", b"base64:"), (b"", b"\"")];
+    let value = encode(pairs.map(|(field, value)| (field.into(), value.into()))).unwrap();
+    assert_eq!(value, r#"{"name":"Ada","base64:/w==":"base64:YmFzZTY0Og==","":"\""}"#);
+    assert_eq!(Hash::of(Some(&record(value.clone()))).unwrap().encode(), value);
+}
+
+#[test]
+fn every_read_rejects_a_value_that_is_not_an_object_of_strings() {
+    let invalid: [&[u8]; 6] = [
+        b"[]",
+        br#"{"a":"1","b":1}"#,
+        br#"{"a":"1","b":"base64:!"}"#,
+        br#"{"a":"1"} x"#,
+        br#"{"a":"1""#,
+        b"{\"a\":\"1\",\"b\":\"\xff\"}",
+    ];
+    for value in invalid {
+        for read in reads(&"a".into()) {
+            assert!(read.answer(Some(&record(value))).is_err(), "{read:?} of {value:?}");
+        }
+    }
+}
+
+#[test]
+fn an_object_from_http_may_have_spaces_escapes_and_repeated_fields() {
+    let record = record(r#" { "a": "1", "b": "2", "\u0061": "\u0033" } "#);
+    let mut hash = Hash::of(Some(&record)).unwrap();
+    let canonical = r#"{"a":"3","b":"2"}"#;
+    assert_eq!((hash.stored_bytes(), hash.encode()), (canonical.len(), canonical.into()));
+    for read in reads(&"a".into()) {
+        assert_eq!(read.answer(Some(&record)), Ok(hash.read(&read)), "{read:?}");
+    }
+}
+
+fn any_text() -> impl Strategy<Value = Bytes> {
+    let texts: [&[u8]; 8] =
+        [b"", b"a", b"b", b"\"\\\n\x01", b"\xff", b"base64:", "\u{e9}".as_bytes(), b"0123456789"];
+    prop::sample::select(texts.map(Bytes::from_static).to_vec())
+}
+
+fn any_write() -> impl Strategy<Value = HashWrite> {
+    prop_oneof![
+        prop::collection::vec((any_text(), any_text()), 1..4).prop_map(HashWrite::Set),
+        prop::collection::vec(any_text(), 1..3).prop_map(HashWrite::Delete),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn a_hash_keeps_its_order_and_knows_its_exact_size(
+        writes in prop::collection::vec(any_write(), 1..24),
+        field in any_text(),
+    ) {
+        const BYTES_MAX: usize = 80;
+        let (mut hash, mut model) = (Hash::default(), IndexMap::<Bytes, Bytes>::new());
+        for write in writes {
+            let mut next = model.clone();
+            match &write {
+                HashWrite::Set(pairs) => next.extend(pairs.clone()),
+                HashWrite::Delete(fields) => next.retain(|field, _| !fields.contains(field)),
+                other => unreachable!("{other:?}"),
+            }
+            let fits = encode(next.clone()).is_none_or(|value| value.len() <= BYTES_MAX);
+            let reply = hash.write(&write, BYTES_MAX).ok().map(|(reply, _)| reply);
+            prop_assert_eq!(reply, fits.then(|| Reply::count(next.len().abs_diff(model.len()))));
+            if fits {
+                model = next;
+            }
+        }
+        let stored = encode(model).map(record);
+        if let Some(Record { value, .. }) = &stored {
+            prop_assert_eq!((hash.stored_bytes(), hash.encode()), (value.len(), value.clone()));
+        }
+        for read in reads(&field) {
+            prop_assert_eq!(read.answer(stored.as_ref()), Ok(hash.read(&read)));
+        }
+    }
+}

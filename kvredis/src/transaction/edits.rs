@@ -1,0 +1,109 @@
+//! Executes the commands that use a part of a value on its [draft](super::drafts), so that their cost does not depend
+//! on the size of the value.
+
+use bytes::Bytes;
+use kvcore::partition::{Action, Condition, Write};
+
+use super::Stop;
+use super::drafts::{Draft, Value};
+use super::workspace::Workspace;
+use crate::hash::Hash;
+use crate::operation::{Deed, Look, Operation, overwrite, range, wrong_type};
+use crate::reply::Reply;
+
+/// Executes an operation on a draft. Returns none if the operation must run on the key's record, which then has all that
+/// the operation needs. The caller has rejected string writes to a hash.
+pub(super) fn edit(
+    workspace: &mut Workspace<'_>,
+    Operation { key, deed }: &Operation,
+) -> Result<Option<Reply>, Stop> {
+    let value_bytes_max = workspace.context().value_bytes_max;
+    let is_first_read = matches!(deed, Deed::ReadHash(_)) && workspace.drafts.is_first_read(key);
+    let string = match workspace.drafts.get(key) {
+        Some(Value::String(string)) => Some(string),
+        Some(Value::Hash(_)) | None => None,
+    };
+    Ok(match deed {
+        Deed::ReadHash(_) | Deed::WriteHash(_) if string.is_some() => Some(wrong_type()),
+        // One read is cheaper without a draft.
+        Deed::ReadHash(_) if is_first_read => None,
+        Deed::ReadHash(read) => Some(on_hash(workspace, key, |it| Ok((it.read(read), false)))?),
+        Deed::WriteHash(write) => {
+            Some(on_hash(workspace, key, |hash| hash.write(write, value_bytes_max))?)
+        }
+        Deed::Look(Look::Length) => string.map(|string| Reply::count(string.len())),
+        Deed::Look(Look::Range(first, last)) => {
+            string.map(|string| Reply::Bulk(range(string, *first, *last)))
+        }
+        Deed::Overwrite { offset: _, part } if part.is_empty() => {
+            string.map(|string| Reply::count(string.len()))
+        }
+        Deed::Overwrite { offset, part } => Some(on_string(workspace, key, Some(*offset), part)?),
+        Deed::Append(part) => Some(on_string(workspace, key, None, part)?),
+        Deed::Look(Look::Exists | Look::Type | Look::Expiry { .. })
+        | Deed::Put { .. }
+        | Deed::Delete
+        | Deed::Expire(_, _)
+        | Deed::Persist => None,
+        // These need the whole string. On a hash they fail without looking at its value.
+        Deed::Look(_)
+        | Deed::Exchange { .. }
+        | Deed::Take
+        | Deed::Add(_)
+        | Deed::AddFloat(_)
+        | Deed::LookAndExpire(_) => {
+            if string.is_some() {
+                workspace.close(key);
+            }
+            None
+        }
+    })
+}
+
+/// Runs a command on a key's hash. The command returns its reply, and whether it has changed the hash.
+fn on_hash(
+    workspace: &mut Workspace<'_>,
+    key: &Bytes,
+    command: impl FnOnce(&mut Hash) -> Result<(Reply, bool), Reply>,
+) -> Result<Reply, Stop> {
+    let (mut hash, was_changed) = match workspace.drafts.take(key) {
+        Some(Draft { value: Value::Hash(hash), is_changed }) => (hash, is_changed),
+        Some(Draft { value: Value::String(_), .. }) => unreachable!("the type was checked"),
+        None => match Hash::of(workspace.read(key)?.as_ref()) {
+            Ok(hash) => (hash, false),
+            Err(error) => return Ok(error),
+        },
+    };
+    let (reply, has_changed) = command(&mut hash).unwrap_or_else(|error| (error, false));
+    if !hash.is_empty() {
+        let is_changed = was_changed || has_changed;
+        workspace.open(key, Draft { value: Value::Hash(hash), is_changed })?;
+    } else if has_changed {
+        let (action, condition) = (Action::Delete, Condition::Always);
+        workspace.write(vec![Write { key: key.clone(), action, condition, once: None }])?;
+    }
+    Ok(reply)
+}
+
+/// Writes a part into a key's string, at an offset or at its end.
+fn on_string(
+    workspace: &mut Workspace<'_>,
+    key: &Bytes,
+    offset: Option<usize>,
+    part: &[u8],
+) -> Result<Reply, Stop> {
+    let record = workspace.read(key)?;
+    let exists = record.is_some();
+    let (mut string, was_changed) = match workspace.drafts.take(key) {
+        Some(Draft { value: Value::String(string), is_changed }) => (string, is_changed),
+        Some(Draft { value: Value::Hash(_), .. }) => unreachable!("the type was checked"),
+        None => (record.map_or_else(Vec::new, |record| record.value.to_vec()), false),
+    };
+    let offset = offset.unwrap_or(string.len());
+    let written = overwrite(&mut string, offset, part, &workspace.context());
+    let (length, is_changed) = (string.len(), was_changed || written.is_ok());
+    if exists || is_changed {
+        workspace.open(key, Draft { value: Value::String(string), is_changed })?;
+    }
+    Ok(written.map_or_else(|error| error, |()| Reply::count(length)))
+}
