@@ -23,7 +23,7 @@ def client(server: Server) -> Iterator[redis.Redis]:
 def large_hash(client: redis.Redis, key: str) -> dict[bytes, bytes]:
     """Stores a hash of about 500 KB."""
     fields = {b"f%d" % number: b"%022d" % number for number in range(FIELDS)}
-    assert client.hset(key, mapping=fields) == FIELDS
+    assert client.hset(key, items=[word for pair in fields.items() for word in pair]) == FIELDS
     return fields
 
 
@@ -64,7 +64,9 @@ def test_a_transaction_edits_a_large_string_thousands_of_times(
     client.set(key, b"." * length)
     pipeline, expected = client.pipeline(), list[object]()
     for number in range(count):
-        pipeline.append(key, "a").setrange(key, number, "s").getrange(key, number, number + 1)
+        pipeline.append(key, "a")
+        pipeline.setrange(key, number, "s")
+        pipeline.getrange(key, number, number + 1)
         expected += [length + number + 1, length + number + 1, b"s."]
     assert pipeline.execute() == expected
     assert client.get(key) == b"s" * count + b"." * (length - count) + b"a" * count

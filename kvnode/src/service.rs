@@ -20,6 +20,7 @@ use kvcore::report::NodeReport;
 use kvcore::{Level, Version};
 use kvredis::Reply;
 use kvredis::script::{Script, ScriptId};
+use kvredis::several::KeysRead;
 use kvredis::transaction::{Transaction, Verdict};
 use placement::{Epoch, NodeId, NodeName, PartitionId};
 use thiserror::Error;
@@ -123,7 +124,7 @@ pub trait KeyService: Debug + Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<Watching, WatchError>>;
 }
 
-/// Runs the transactions and scripts of Redis clients.
+/// Runs the transactions, scripts and atomic reads of Redis clients.
 pub trait TransactionService: Debug + Send + Sync + 'static {
     /// Counts the keys of commands that are about to run as a transaction against the rate limits.
     ///
@@ -137,6 +138,14 @@ pub trait TransactionService: Debug + Send + Sync + 'static {
         transaction: Transaction,
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>>;
+
+    /// Reads keys of one tag atomically, and counts them against the rate limits. Returns one reply for each key; none
+    /// if the values exceed the limit of a reply. Needs feature level 14.
+    fn read_keys(
+        &self,
+        read: KeysRead,
+        options: RequestOptions,
+    ) -> BoxFuture<'_, Result<Option<Vec<Reply>>, RequestError>>;
 
     /// Caches a script on this node, if it compiles.
     fn load_script<'a>(&'a self, script: &'a Script) -> BoxFuture<'a, Result<(), Reply>>;

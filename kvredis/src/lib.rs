@@ -25,6 +25,7 @@ pub mod parser;
 pub mod rejection;
 pub mod reply;
 pub mod script;
+pub mod several;
 pub mod strings;
 mod table;
 pub mod transaction;

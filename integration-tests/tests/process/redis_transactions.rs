@@ -1,6 +1,7 @@
 //! Transactions, scripts, hashes and databases on the Redis port.
 
 mod counting;
+mod several;
 mod stored;
 
 use anyhow::ensure;

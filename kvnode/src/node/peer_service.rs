@@ -57,6 +57,9 @@ impl PeerService for PeerCalls {
                     }),
                 }
             }
+            PeerRequest::ReadKeys { partition, read } => self.later(answerer, async move |store| {
+                answer(store.read_keys(partition, read, deadline).await, PeerAnswer::Replies)
+            }),
             PeerRequest::Transact { partition, transaction } => {
                 self.later(answerer, async move |store| {
                     answer(

@@ -3,6 +3,7 @@
 use futures_util::future::BoxFuture;
 use kvredis::Reply;
 use kvredis::script::{Script, ScriptId};
+use kvredis::several::KeysRead;
 use kvredis::transaction::{Transaction, Verdict};
 
 use super::Node;
@@ -22,6 +23,17 @@ impl TransactionService for Node {
         options: RequestOptions,
     ) -> BoxFuture<'_, Result<Verdict, RequestError>> {
         Box::pin(self.router().transact(transaction, options))
+    }
+
+    fn read_keys(
+        &self,
+        read: KeysRead,
+        options: RequestOptions,
+    ) -> BoxFuture<'_, Result<Option<Vec<Reply>>, RequestError>> {
+        Box::pin(async move {
+            self.limiter().admit(read.keys.iter().map(|key| (&key[..], Use::Read)))?;
+            self.router().read_keys(read, options).await
+        })
     }
 
     fn load_script<'a>(&'a self, script: &'a Script) -> BoxFuture<'a, Result<(), Reply>> {

@@ -10,6 +10,7 @@ use super::keys::Keys;
 use super::keyspace::Keyspace;
 use super::serve::RedisServer;
 use super::session::Session;
+use super::several::Several;
 use super::transactions::Transactions;
 use crate::frontend::auth::Caller;
 use crate::frontend::quotas::{Quotas, Share};
@@ -77,8 +78,8 @@ impl<'a> Commands<'a> {
             }
             Call::Key(it) => Box::pin(self.transactions().on_key(it, step, self.quotas)).await,
             Call::Keys(operations, combine) => {
-                let (keys, reserved) = (self.keys(), &mut *self.reply_memory);
-                Box::pin(keys.several(operations, combine, self.quotas, reserved)).await
+                let several = Several { server, keys: self.keys() };
+                Box::pin(several.run(operations, combine, self.quotas, self.reply_memory)).await
             }
             Call::Together(it) => {
                 Box::pin(self.keys().together(it, server.options.cross_tag)).await

@@ -5,17 +5,15 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use kvapi::batch::{ATOMIC_BYTES_MAX, BATCH_BYTES_MAX};
+use kvapi::batch::ATOMIC_BYTES_MAX;
 use kvcore::Level;
 use kvcore::partition::{Command, Limits, Record, Write, WriteOutcome};
 use kvredis::call::Together;
 use kvredis::multi::{CrossTag, tag_of};
 use kvredis::operation::command_of;
-use kvredis::{Combine, Context, Effect, Event, Operation, Reply};
+use kvredis::{Context, Effect, Event, Operation, Reply};
 
-use super::errors::{
-    all_parts, is_overloaded, is_repeatable, no_room, nonsense, of_error, of_refusal,
-};
+use super::errors::{all_parts, is_overloaded, no_room, nonsense, of_error, of_refusal};
 use crate::frontend::auth::{Caller, Need};
 use crate::frontend::quotas::{Quotas, Share};
 use crate::frontend::response_memory::ResponseMemory;
@@ -24,8 +22,6 @@ use crate::replica::sizes::check_key;
 use crate::router::{Consistency, RequestOptions};
 use crate::rpc::error::RequestError;
 
-/// Keys of one command that are read or written at a time.
-const KEYS_AT_ONCE_MAX: usize = 16;
 /// Parts of a split command that are written at a time.
 pub const PARTS_AT_ONCE_MAX: usize = 128;
 
@@ -43,7 +39,7 @@ impl<'a> Keys<'a> {
         Self { frontend, caller, options: RequestOptions { direct: false, deadline } }
     }
 
-    fn context(&self) -> Context {
+    pub fn context(&self) -> Context {
         let now_ms = self.frontend.service().clock_ms();
         let level = self.frontend.service().views().with(|view| view.map(|view| view.state.level));
         let value_bytes_max = self.frontend.limits().value_bytes_max;
@@ -59,7 +55,8 @@ impl<'a> Keys<'a> {
             .map_err(of_refusal)
     }
 
-    fn require_operation(&self, operation: &Operation) -> Result<(), Reply> {
+    /// Checks the caller's access to an operation's key.
+    pub fn require_operation(&self, operation: &Operation) -> Result<(), Reply> {
         let read = operation.reads().then_some(Need::Read(&operation.key));
         let write = operation.writes().then_some(Need::Write(&operation.key));
         self.require(read.into_iter().chain(write))
@@ -81,38 +78,10 @@ impl<'a> Keys<'a> {
         self.require_operation(&operation)?;
         let limits = self.frontend.limits();
         let memory = ResponseMemory::new(&quotas.answers, limits, 1, self.options.deadline);
-        let reply = self.perform_within(operation, &memory).await;
+        let read = || self.resume(&operation, Event::Begun);
+        let reply = read_within(&memory, read, Reply::value_bytes).await;
         *reserved = memory.into_share();
         reply
-    }
-
-    /// As [`Keys::perform`], and waits for memory for the value that it reads.
-    async fn perform_within(
-        &self,
-        operation: Operation,
-        memory: &ResponseMemory<'_>,
-    ) -> Result<Reply, Reply> {
-        if operation.writes() {
-            return self.perform(operation).await;
-        }
-        let size = |reply: &Result<Reply, Reply>| match reply {
-            Ok(reply) => Some(reply.value_bytes()),
-            Err(error) if is_overloaded(error) => None,
-            Err(_) => Some(0),
-        };
-        let reply = memory.read(|| self.perform_bounded(&operation, memory), size).await;
-        reply.unwrap_or_else(|| Err(no_room()))
-    }
-
-    async fn perform_bounded(
-        &self,
-        operation: &Operation,
-        memory: &ResponseMemory<'_>,
-    ) -> Result<Reply, Reply> {
-        let reply = self.resume(operation, Event::Begun).await?;
-        // The first value always fits.
-        let is_too_large = memory.bytes() > BATCH_BYTES_MAX.saturating_sub(reply.value_bytes());
-        if is_too_large { Err(Reply::too_large()) } else { Ok(reply) }
     }
 
     /// As [`Keys::one`], without checking the caller's access.
@@ -152,7 +121,8 @@ impl<'a> Keys<'a> {
         Ok(served.await.map_err(|error| of_error(self.frontend, error))?.value)
     }
 
-    async fn write(&self, command: Command) -> Result<WriteOutcome, Reply> {
+    /// Executes a write, without checking the caller's access.
+    pub async fn write(&self, command: Command) -> Result<WriteOutcome, Reply> {
         let served = self.frontend.service().write(command, self.options).await;
         Ok(served.map_err(|error| of_error(self.frontend, error))?.value)
     }
@@ -187,43 +157,6 @@ impl<'a> Keys<'a> {
             });
         }
         replies
-    }
-
-    /// Does something to several keys, which may be anywhere. Leaves the memory of a large reply in `reserved`.
-    pub async fn several(
-        &self,
-        operations: Vec<Operation>,
-        combine: Combine,
-        quotas: &Quotas,
-        reserved: &mut Option<Share>,
-    ) -> Result<Reply, Reply> {
-        operations.iter().try_for_each(|operation| self.require_operation(operation))?;
-        let is_write = operations.iter().any(Operation::writes);
-        let (limits, deadline) = (self.frontend.limits(), self.options.deadline);
-        let memory = ResponseMemory::new(&quotas.answers, limits, operations.len(), deadline);
-        let operations = operations.into_iter().map(|it| self.perform_within(it, &memory));
-        let mut replies = stream::iter(operations).buffered(KEYS_AT_ONCE_MAX);
-        let (mut items, mut sum, mut error) = (Vec::new(), 0, None);
-        while let Some(reply) = replies.next().await {
-            match reply {
-                Ok(Reply::Number(number)) if combine == Combine::Sum => sum += number,
-                Ok(reply) => items.push(reply),
-                Err(failed) if !is_write => return Err(failed),
-                // Of several errors, the one is told after which the command must not simply be repeated.
-                Err(failed) if error.as_ref().is_none_or(is_repeatable) => error = Some(failed),
-                Err(_) => {}
-            }
-        }
-        drop(replies);
-        *reserved = memory.into_share();
-        match (error, combine) {
-            (Some(Reply::Error(text)), _) if sum > 0 => {
-                Err(Reply::error(format_args!("{sum} keys were removed, but not all: {text}")))
-            }
-            (Some(error), _) => Err(error),
-            (None, Combine::Sum) => Ok(Reply::Number(sum)),
-            (None, Combine::List) => Ok(Reply::Array(items)),
-        }
     }
 
     /// Stores several values: atomically for each tag.
@@ -263,6 +196,20 @@ impl<'a> Keys<'a> {
         let outcome = self.write(Command::Batch(writes)).await?;
         Ok(Together::answer(only_new, outcome))
     }
+}
+
+/// Reads a value of some `size`, and waits for memory for it.
+pub async fn read_within<T, F: Future<Output = Result<T, Reply>>>(
+    memory: &ResponseMemory<'_>,
+    read: impl Fn() -> F,
+    size: impl Fn(&T) -> usize,
+) -> Result<T, Reply> {
+    let size = |result: &Result<T, Reply>| match result {
+        Ok(value) => Some(size(value)),
+        Err(error) if is_overloaded(error) => None,
+        Err(_) => Some(0),
+    };
+    memory.read(read, size).await.unwrap_or_else(|| Err(no_room()))
 }
 
 #[cfg(test)]

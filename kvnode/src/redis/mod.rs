@@ -21,6 +21,7 @@ mod multi;
 mod pipeline;
 mod serve;
 mod session;
+mod several;
 mod slots;
 mod socket;
 mod transactions;

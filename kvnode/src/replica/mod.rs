@@ -7,6 +7,7 @@ mod follower_reads;
 mod overload;
 pub(crate) mod scan;
 pub(crate) mod scripts;
+mod several;
 pub(crate) mod sizes;
 mod staleness;
 pub(crate) mod store;

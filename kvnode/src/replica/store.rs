@@ -17,7 +17,7 @@ use kvcore::read_gate::{ReadGate, ReadTicket};
 use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Reply};
 use placement::{NodeId, PartitionId};
 use storage::{CacheAnswer, Database, StorageError, chain};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout_at;
 
 use super::counters::ServedCounters;
@@ -275,7 +275,7 @@ impl LocalStore {
         }
     }
 
-    fn replica_to_read(
+    pub(super) fn replica_to_read(
         &self,
         partition: PartitionId,
         key: &[u8],
@@ -542,8 +542,7 @@ impl LocalStore {
     ) -> Result<Option<Bytes>, PeerRefusal> {
         self.counters.disk.increment(1);
         let (database, key) = (self.database.clone(), key.clone());
-        let permits = self.permits_for(self.value_bytes_max, DISK_READS_MAX);
-        let permit = Arc::clone(&self.disk_reads.0).acquire_many_owned(permits).await;
+        let permit = self.disk_read_permit(self.value_bytes_max).await;
         let (pacer, began) = (self.core.pacer().clone(), Instant::now());
         let read = move || {
             let record = database.get(partition, generation, &key);
@@ -554,6 +553,12 @@ impl LocalStore {
             Ok((read, _permit)) => read.map_err(|error| self.failed(partition, &error)),
             Err(interrupted) => Err(PeerRefusal::Storage { reason: interrupted.to_string() }),
         }
+    }
+
+    /// Waits until a read that may return this many bytes can take a thread.
+    pub(super) async fn disk_read_permit(&self, bytes_max: usize) -> Option<OwnedSemaphorePermit> {
+        let permits = self.permits_for(bytes_max, DISK_READS_MAX);
+        Arc::clone(&self.disk_reads.0).acquire_many_owned(permits).await.ok()
     }
 
     /// How many of a semaphore's permits a read takes that may return this many bytes. All permits together stand for

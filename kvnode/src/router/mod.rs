@@ -18,6 +18,7 @@ mod read_only;
 mod request;
 mod route;
 mod scan;
+mod several;
 mod silent;
 mod transactions;
 

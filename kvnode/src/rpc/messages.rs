@@ -13,7 +13,9 @@ use kvcore::outline::Anchor;
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::report::NodeReport;
 use kvcore::{ClusterId, GroupId, Level, LogIndex, Revision, SnapshotId};
+use kvredis::Reply;
 use kvredis::script::ScriptId;
+use kvredis::several::KeysRead;
 use kvredis::transaction::{Transaction, Verdict};
 use placement::{Epoch, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
@@ -159,6 +161,13 @@ pub enum PeerRequest {
         /// Which keys.
         range: KeyRange,
     },
+    /// Read several keys from one snapshot; executed if the receiver leads the partition. Since feature level 14.
+    ReadKeys {
+        /// The partition of their tag, as the sender's ring has it.
+        partition: PartitionId,
+        /// The keys.
+        read: KeysRead,
+    },
 }
 
 /// The answer to a [`PeerRequest`].
@@ -236,6 +245,8 @@ pub enum PeerAnswer {
     ConfirmedEvents(EventsFound, BTreeMap<PartitionId, Anchor>, Vec<Confirmation>),
     /// The partitions that have a reachable leader. Since feature level 14.
     Leaders(Vec<PartitionId>),
+    /// One reply for each key that was read; none if the values exceed the limit of a reply. Since feature level 14.
+    Replies(Option<Vec<Reply>>),
 }
 
 /// Who a node is.
@@ -343,6 +354,7 @@ impl PeerRequest {
                 Self::Write { partition: _, command } => command.size(),
                 Self::Read { partition: _, key, consistency: _ } => key.len(),
                 Self::Transact { partition: _, transaction } => transaction.size(),
+                Self::ReadKeys { partition: _, read } => read.size(),
                 Self::AcceptFounding(state) => state_size(state),
                 Self::Identify
                 | Self::Register(_)
@@ -422,6 +434,9 @@ impl PeerAnswer {
                 Self::Value { record, staleness_ms: _ } => record.as_ref().map_or(0, Bytes::len),
                 Self::Chunk(bytes) => bytes.len(),
                 Self::Transacted(verdict) => verdict.size(),
+                Self::Replies(replies) => {
+                    replies.iter().flatten().map(|reply| 16 + reply.value_bytes()).sum()
+                }
                 Self::Script(text) => text.as_ref().map_or(0, Bytes::len),
                 Self::Registered(state)
                 | Self::View { newer: Some(state), .. }

@@ -72,8 +72,8 @@ impl AnswerQueue {
 
     fn push(&self, id: u64, mut answer: PeerAnswer) {
         // Reads from disk complete after their requests were admitted. A read can be repeated.
-        let is_large_value =
-            matches!(answer, PeerAnswer::Value { .. }) && answer.size() >= LARGE_VALUE_BYTES;
+        let is_large_value = matches!(answer, PeerAnswer::Value { .. } | PeerAnswer::Replies(_))
+            && answer.size() >= LARGE_VALUE_BYTES;
         if is_large_value && self.backlog.is_overdrawn() {
             answer = PeerAnswer::Refused(PeerRefusal::Overloaded);
         }

@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvcore::LogIndex;
 use kvcore::partition::{Action, Command, Condition, Lifetime, Write};
+use kvredis::Reply;
+use kvredis::several::KeysRead;
 use tempfile::TempDir;
 
 use super::{Node, PATIENCE, address, config, options, read, ready, wait_for, within, write};
@@ -122,6 +124,32 @@ async fn a_value_is_absent_once_its_time_is_over_although_nothing_was_logged_sin
         })
         .await;
         assert_eq!(read(&node, "k").await, None);
+    }
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_read_of_several_keys_hides_an_expired_value_although_nothing_was_logged_since() {
+    let dir = TempDir::new().unwrap();
+    let node = alone(&dir).await;
+    let partition = node.view().load().unwrap().ring.partition_of(b"{t}");
+    let replica = node.groups().load().of_partition(partition).unwrap().replica.clone().unwrap();
+    put(&node, "{t}kept", Lifetime::Millis(600_000), 1).await;
+    // Several times, since the leader may happen to remove it first.
+    for with_values in [false, true].repeat(5) {
+        put(&node, "{t}expired", Lifetime::Millis(5), 1).await;
+        let over_ms = replica.gate.applied_clock_ms() + 10;
+        wait_for("its expiry", async || {
+            let now_ms = replica.gate.clock_ms(clock::now());
+            if now_ms >= over_ms { Ok(()) } else { Err(now_ms) }
+        })
+        .await;
+        let read = KeysRead { keys: vec!["{t}expired".into(), "{t}kept".into()], with_values };
+        let expected = match with_values {
+            true => vec![Reply::Null, Reply::text("v")],
+            false => vec![Reply::flag(false), Reply::flag(true)],
+        };
+        assert_eq!(node.router().read_keys(read, within(PATIENCE)).await, Ok(Some(expected)));
     }
     node.stop().await;
 }
