@@ -20,7 +20,7 @@ const CACHE_BYTES_MAX: usize = 2 << 20;
 /// Garbage beyond this is collected after a run, so that it does not enlarge the next run's memory limit.
 const GARBAGE_BYTES_MAX: usize = 1 << 20;
 /// More references than the cache and the deepest conversion hold together.
-const REFERENCES_RESERVED: usize = 2048;
+const REFERENCES_RESERVED: usize = 3072;
 
 /// A sandboxed Lua interpreter. Reuse it for many runs; it needs a thread stack of 2 MiB.
 pub struct Lua {

@@ -315,7 +315,7 @@ fn deep_recursion_is_an_ordinary_error() {
     let deepest = "local t = {} t.t = t cjson.encode_max_depth(1e9) cjson.decode_max_depth(1e9) \
         local function g(n) if n == 0 then pcall(cjson.encode, t) cjson.decode(('['):rep(1e5)) end \
         local _, e = pcall(g, n - 1) error(e, 0) end g(190)";
-    check(&[deepest], &["too many nested data structures (257)"]);
+    check(&[deepest], &["too many nested data structures (1001)"]);
 }
 
 #[test]

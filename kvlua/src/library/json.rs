@@ -3,14 +3,13 @@
 mod decode;
 mod encode;
 
-use mlua::{Lua, Result, Value};
+use mlua::{Function, Lua, Result, Value};
 
 use super::{Library, setting};
 use crate::value::{Arguments, LUA_DIGITS};
 
-/// The default depth limit, which a script cannot raise. Lua CJSON allows 1,000 levels, but those overflow a 2 MiB
-/// stack in an unoptimized build.
-const DEPTH_MAX: usize = 256;
+/// The default depth limit, as in Lua CJSON. A script cannot raise it: each level holds two of mlua's references.
+const DEPTH_MAX: usize = 1000;
 
 #[derive(Clone, Copy)]
 struct Settings {
@@ -44,9 +43,10 @@ pub(super) fn register(json: &Library<'_>) -> Result<()> {
     json.constant("null", Value::NULL)?;
     json.constant("_NAME", "cjson")?;
     json.constant("_VERSION", "2.1.0")?;
-    json.function("encode", |lua, value: Value| {
+    let next: Function = json.lua.globals().raw_get("next")?;
+    json.function("encode", move |lua, value: Value| {
         let settings = *setting(lua);
-        encode::encode(lua, &value, settings)
+        encode::encode(lua, value, settings, &next)
     })?;
     json.function("decode", |lua, text: Value| {
         let settings = *setting(lua);

@@ -1,14 +1,13 @@
 //! `cjson.decode`. Like Lua CJSON, it accepts any bytes in strings, and numbers such as `+1`, `0x10` and `nan`.
 
-use mlua::{Error, Lua, Result, Value};
+use mlua::{Error, Lua, Result, Table, Value};
 
 use super::Settings;
 use crate::budget::Meter;
 
 pub(super) fn decode(lua: &Lua, text: &[u8], settings: Settings) -> Result<Value> {
     let mut decoder = Decoder { meter: Meter::new(lua), settings, text, at: 0, token_start: 0 };
-    let first = decoder.token()?;
-    let value = decoder.value(first, 0)?;
+    let value = decoder.document()?;
     match decoder.token()? {
         Token::End => Ok(value),
         other => Err(decoder.unexpected("the end", &other)),
@@ -22,6 +21,13 @@ enum Token {
     End,
 }
 
+/// An array or object whose end has not been read yet.
+struct Open {
+    table: Table,
+    close: u8,
+    count: i64,
+}
+
 struct Decoder<'a> {
     meter: Meter<'a>,
     settings: Settings,
@@ -31,29 +37,39 @@ struct Decoder<'a> {
 }
 
 impl Decoder<'_> {
-    fn value(&mut self, token: Token, depth: usize) -> Result<Value> {
-        match token {
-            Token::Scalar(value) => Ok(value),
-            Token::Punctuation(b'[' | b'{') if depth == self.settings.decode_depth_max => {
-                Err(Error::runtime(format!(
-                    "Found too many nested data structures ({}) at character {}",
-                    depth + 1,
-                    self.at
-                )))
-            }
-            Token::Punctuation(b'[') => self.table(b']', depth + 1),
-            Token::Punctuation(b'{') => self.table(b'}', depth + 1),
-            other => Err(self.unexpected("value", &other)),
+    /// Does not recurse, so that deep nesting cannot overflow the thread's stack.
+    fn document(&mut self) -> Result<Value> {
+        let (mut stack, first) = (Vec::new(), self.token()?);
+        let root = self.value(first, &mut stack)?;
+        while let Some(open) = stack.last_mut() {
+            let Some((key, token)) = self.entry(open.close, open.count)? else {
+                stack.pop();
+                continue;
+            };
+            open.count += 1;
+            let table = open.table.clone();
+            table.raw_set(key, self.value(token, &mut stack)?)?;
         }
+        Ok(root)
     }
 
-    fn table(&mut self, close: u8, depth: usize) -> Result<Value> {
-        let table = self.meter.lua.create_table()?;
-        let mut count = 0;
-        while let Some((key, token)) = self.entry(close, count)? {
-            table.raw_set(key, self.value(token, depth)?)?;
-            count += 1;
+    /// The value that starts with a token. A table is still empty, and is pushed on the stack.
+    fn value(&mut self, token: Token, stack: &mut Vec<Open>) -> Result<Value> {
+        let close = match token {
+            Token::Scalar(value) => return Ok(value),
+            Token::Punctuation(b'[') => b']',
+            Token::Punctuation(b'{') => b'}',
+            other => return Err(self.unexpected("value", &other)),
+        };
+        if stack.len() == self.settings.decode_depth_max {
+            return Err(Error::runtime(format!(
+                "Found too many nested data structures ({}) at character {}",
+                stack.len() + 1,
+                self.at
+            )));
         }
+        let table = self.meter.lua.create_table()?;
+        stack.push(Open { table: table.clone(), close, count: 0 });
         Ok(Value::Table(table))
     }
 

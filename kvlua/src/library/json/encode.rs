@@ -1,59 +1,93 @@
 //! `cjson.encode`. Strings are bytes: they need not be UTF-8.
 
-use mlua::{Error, Lua, LuaString, Result, Table, Value};
+use mlua::{Error, Function, Lua, LuaString, Result, Table, Value};
 
 use super::Settings;
 use crate::budget::{Limit, Meter, REPLY_BYTES_MAX};
 use crate::value::{as_number, format_number, type_name};
 
-pub(super) fn encode(lua: &Lua, value: &Value, settings: Settings) -> Result<LuaString> {
-    let mut encoder = Encoder { meter: Meter::new(lua), settings, output: Vec::new() };
-    encoder.value(value, 0)?;
+/// `next` is Lua's function of that name. Does not recurse, so that deep nesting cannot overflow the thread's stack.
+pub(super) fn encode(
+    lua: &Lua,
+    value: Value,
+    settings: Settings,
+    next: &Function,
+) -> Result<LuaString> {
+    let (meter, output, stack) = (Meter::new(lua), Vec::new(), Vec::new());
+    let mut encoder = Encoder { meter, settings, output, stack };
+    encoder.value(value)?;
+    while let Some(open) = encoder.stack.pop() {
+        encoder.advance(open, next)?;
+    }
     lua.create_string(encoder.output)
+}
+
+/// A table whose end has not been written yet.
+enum Open {
+    Array {
+        table: Table,
+        written: usize,
+        length: usize,
+    },
+    /// `previous` is nil before the first key.
+    Object {
+        table: Table,
+        previous: Value,
+    },
 }
 
 struct Encoder<'a> {
     meter: Meter<'a>,
     settings: Settings,
     output: Vec<u8>,
+    stack: Vec<Open>,
 }
 
 impl Encoder<'_> {
-    fn value(&mut self, value: &Value, depth: usize) -> Result<()> {
+    /// Writes a scalar, or opens a table.
+    fn value(&mut self, value: Value) -> Result<()> {
         self.meter.value()?;
-        let Value::Table(table) = value else { return self.scalar(value) };
-        if depth == self.settings.encode_depth_max {
-            let text = format!("Cannot serialise, excessive nesting ({})", depth + 1);
+        let Value::Table(table) = value else { return self.scalar(&value) };
+        if self.stack.len() == self.settings.encode_depth_max {
+            let text = format!("Cannot serialise, excessive nesting ({})", self.stack.len() + 1);
             return Err(Error::runtime(text));
         }
-        match self.array_length(table)? {
-            0 => self.object(table, depth + 1),
-            length => self.array(table, length, depth + 1),
-        }
+        let (open, bracket) = match self.array_length(&table)? {
+            0 => (Open::Object { table, previous: Value::Nil }, b"{"),
+            length => (Open::Array { table, written: 0, length }, b"["),
+        };
+        self.stack.push(open);
+        self.put(bracket)
     }
 
-    fn array(&mut self, table: &Table, length: usize, depth: usize) -> Result<()> {
-        for index in 1..=length {
-            self.output.push(if index == 1 { b'[' } else { b',' });
-            self.value(&table.raw_get(index)?, depth)?;
-        }
-        self.put(b"]")
+    /// Writes the end of a table, or returns the table to the stack and starts its next entry.
+    fn advance(&mut self, open: Open, next: &Function) -> Result<()> {
+        let (open, value) = match open {
+            Open::Array { written, length, .. } if written == length => return self.put(b"]"),
+            Open::Array { table, written, length } => {
+                if written > 0 {
+                    self.put(b",")?;
+                }
+                let value = table.raw_get(written + 1)?;
+                (Open::Array { table, written: written + 1, length }, value)
+            }
+            Open::Object { table, previous } => {
+                let (key, value): (Value, Value) = next.call((&table, &previous))?;
+                if key.is_nil() {
+                    return self.put(b"}");
+                }
+                if !previous.is_nil() {
+                    self.put(b",")?;
+                }
+                self.key(&key)?;
+                (Open::Object { table, previous: key }, value)
+            }
+        };
+        self.stack.push(open);
+        self.value(value)
     }
 
-    fn object(&mut self, table: &Table, depth: usize) -> Result<()> {
-        self.output.push(b'{');
-        for (index, pair) in table.pairs().enumerate() {
-            let (key, value) = pair?;
-            self.key(&key, index)?;
-            self.value(&value, depth)?;
-        }
-        self.put(b"}")
-    }
-
-    fn key(&mut self, key: &Value, index: usize) -> Result<()> {
-        if index > 0 {
-            self.put(b",")?;
-        }
+    fn key(&mut self, key: &Value) -> Result<()> {
         if let Some(number) = as_number(key) {
             self.put(b"\"")?;
             self.number(number)?;
