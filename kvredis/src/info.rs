@@ -1,9 +1,12 @@
 //! The replies to `INFO`, `CLUSTER` and `CONFIG GET`.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use crate::REDIS_VERSION;
 use crate::call::ClusterQuery;
+use crate::database::Database;
 use crate::glob;
 use crate::reply::Reply;
 use crate::script::ScriptId;
@@ -41,10 +44,47 @@ pub struct Facts {
     pub databases: u8,
 }
 
+/// The section `keyspace` of `INFO`: the number of keys in each database.
+#[derive(Debug, Default)]
+pub struct KeyCounts(BTreeMap<u8, KeyCount>);
+
+#[derive(Debug, Default)]
+struct KeyCount {
+    keys: u64,
+    expiring: u64,
+    ttl_sum_ms: u128,
+}
+
+impl KeyCounts {
+    /// Whether `INFO` names the section. Counting reads every key, so `all` and the default, which clients and
+    /// exporters send all the time, do not include it.
+    #[must_use]
+    pub fn are_wanted(sections: &[Bytes]) -> bool {
+        sections.iter().any(|name| name.eq_ignore_ascii_case(b"keyspace"))
+    }
+
+    /// Counts a key.
+    pub fn add(&mut self, database: Database, ttl_ms: Option<u64>) {
+        let count = self.0.entry(database.number()).or_default();
+        count.keys += 1;
+        count.expiring += u64::from(ttl_ms.is_some());
+        count.ttl_sum_ms += u128::from(ttl_ms.unwrap_or(0));
+    }
+
+    fn lines(&self) -> Vec<String> {
+        let line = |(number, count): (&u8, &KeyCount)| {
+            let KeyCount { keys, expiring, ttl_sum_ms } = count;
+            let average = ttl_sum_ms.checked_div(u128::from(*expiring)).unwrap_or(0);
+            format!("db{number}:keys={keys},expires={expiring},avg_ttl={average}")
+        };
+        self.0.iter().map(line).collect()
+    }
+}
+
 impl Facts {
     /// The answer to `INFO` with these sections; all of them if none is named.
     #[must_use]
-    pub fn info(&self, wanted: &[Bytes]) -> Reply {
+    pub fn info(&self, wanted: &[Bytes], counts: Option<&KeyCounts>) -> Reply {
         let Self { node, version, port, uptime_seconds, connections, memory_bytes, .. } = self;
         let sections = [
             (
@@ -101,8 +141,10 @@ impl Facts {
                     .any(|word| names(word, name) || all.iter().any(|it| names(word, it)))
         };
         let sections = sections.into_iter().filter(|(name, _)| is_wanted(name));
-        let text =
-            |(name, lines): (&str, Vec<String>)| format!("# {name}\r\n{}\r\n", lines.join("\r\n"));
+        let sections = sections.chain(counts.map(|counts| ("Keyspace", counts.lines())));
+        let text = |(name, lines): (&str, Vec<String>)| {
+            lines.iter().fold(format!("# {name}\r\n"), |text, line| text + line + "\r\n")
+        };
         Reply::Text(sections.map(text).collect::<Vec<_>>().join("\r\n"))
     }
 

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{bail, ensure};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, ports};
 use integration_tests::linearizability::{RunOptions, run, seed_from_environment};
+use integration_tests::plans::kvctl_ok;
 use integration_tests::redis::Redis;
 use integration_tests::wait::wait_for;
 use integration_tests::wire::{Exchange, Reply, Request, Wire};
@@ -113,5 +114,34 @@ async fn clients_that_read_no_replies_lose_their_memory_to_others() -> anyhow::R
     }
     ensure!(cut_off > 0, "the response buffer has exceeded its limit");
     ensure!(http(&cluster, &Request::get("/v1/kv/large")).await?.body.len() == 1 << 20);
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn info_counts_only_the_databases_that_the_token_can_read() -> anyhow::Result<()> {
+    let options = ClusterOptions { is_secure: true, ..ClusterOptions::default() };
+    let mut cluster = Cluster::start(options).await?;
+    let port = ports::reserve()?;
+    cluster.add_spare_with("z1", &["--redis-addr", &port.address()]).await?;
+    let scopes = ["--read", "redis-db/1/", "--read", "redis-db/2/a", "--write", "redis-db/"];
+    let token = kvctl_ok(&cluster, &[&["token", "create", "app"], &scopes[..]].concat()).await?;
+    let authority = cluster.credentials().map(|it| it.directory.join("ca.crt")).unwrap_or_default();
+    let cases = [
+        ("1", "set a 1", "OK"),
+        ("1", "set b 1 ex 1000", "OK"),
+        ("2", "set a 1", "OK"),
+        ("0", "info keyspace", "# Keyspace\r\ndb1:keys=2,expires=1,avg_ttl="),
+    ];
+    for (database, command, expected) in cases {
+        let output = tokio::process::Command::new("redis-cli")
+            .args(["--tls", "-p", &port.port().to_string(), "-n", database, "--cacert"])
+            .arg(&authority)
+            .args(command.split(' '))
+            .env("REDISCLI_AUTH", token.trim())
+            .output()
+            .await?;
+        let reply = String::from_utf8_lossy(&output.stdout);
+        ensure!(reply.starts_with(expected) && !reply.contains("db2"), "{command}: {output:?}");
+    }
     cluster.finish()
 }

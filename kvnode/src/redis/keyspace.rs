@@ -1,9 +1,10 @@
-//! Commands on all keys of a database: `SCAN`, `KEYS`, `DBSIZE` and the flushes.
+//! Commands on all keys of a database: `SCAN`, `KEYS`, `DBSIZE`, `INFO keyspace` and the flushes.
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kvapi::claim::is_marker;
 use kvapi::scan::{PAGE_BYTES_MAX, PAGE_KEYS_MAX, ScanOrder};
+use kvredis::info::KeyCounts;
 use kvredis::operation::Deed;
 use kvredis::reply::REPLY_BYTES_MAX;
 use kvredis::{Database, Operation, Reply, Scan, glob, hash};
@@ -11,7 +12,7 @@ use kvredis::{Database, Operation, Reply, Scan, glob, hash};
 use super::errors::{in_pipeline, of_error};
 use super::keys::{Keys, PARTS_AT_ONCE_MAX};
 use super::serve::RedisServer;
-use crate::frontend::auth::Need;
+use crate::frontend::auth::{Caller, Need};
 use crate::rpc::listing::KeyRange;
 
 /// Keys that are compared with a pattern before others get their turn.
@@ -153,6 +154,39 @@ impl Keyspace<'_> {
         }
         Ok(Page { names, last })
     }
+}
+
+/// Counts the keys of each database that the caller can read completely.
+pub async fn count_keys(server: &RedisServer, caller: &Caller) -> Result<KeyCounts, Reply> {
+    let (frontend, has_databases) = (&*server.frontend, server.has_databases());
+    let is_readable = |prefix: &Bytes| caller.require(Need::Read(prefix)).is_ok();
+    let prefixes: Vec<Bytes> = if is_readable(&Bytes::new()) {
+        vec![Bytes::new()]
+    } else {
+        let databases = Database::with_prefixes().filter(|_| has_databases);
+        databases.map(Database::prefix).filter(is_readable).collect()
+    };
+    let (deadline, now_ms) =
+        (Keys::new(frontend, caller).options.deadline, frontend.service().clock_ms());
+    let mut counts = KeyCounts::default();
+    for prefix in prefixes {
+        let (keys_max, bytes_max) = (PAGE_KEYS_MAX, PAGE_BYTES_MAX);
+        let mut range =
+            KeyRange { prefix, keys_max, bytes_max, keys_only: true, ..KeyRange::default() };
+        loop {
+            let order = ScanOrder::Partition;
+            let listed =
+                frontend.service().list(range.clone(), order, Default::default(), deadline);
+            let page = listed.await.map_err(|error| of_error(frontend, error))?;
+            for (key, record) in &page.records {
+                let database = if has_databases { Database::of(key) } else { Database::ZERO };
+                counts.add(database, record.expires_at_ms.map(|at| at.saturating_sub(now_ms)));
+            }
+            let Some((last, _)) = page.records.last().filter(|_| page.more) else { break };
+            range.after = Some(last.clone());
+        }
+    }
+    Ok(counts)
 }
 
 /// A flush that fails may have deleted some keys.

@@ -5,9 +5,11 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use kvapi::token::Token;
 use kvcore::cluster::AccessTokenId;
+use kvredis::info::KeyCounts;
 use kvredis::{Database, Protocol, REDIS_VERSION, Reply, call};
 
 use super::errors::STRANGER;
+use super::keyspace::count_keys;
 use super::multi::Multi;
 use super::serve::RedisServer;
 use crate::frontend::auth::Caller;
@@ -109,7 +111,13 @@ impl Session {
                 self.database = require_enabled(server, database)?;
                 Ok(Reply::OK)
             }
-            call::Session::Info(sections) => Ok(server.facts(self.local).info(&sections)),
+            call::Session::Info(sections) => {
+                let counts = match KeyCounts::are_wanted(&sections) {
+                    true => Some(count_keys(server, &self.caller(frontend)).await?),
+                    false => None,
+                };
+                Ok(server.facts(self.local).info(&sections, counts.as_ref()))
+            }
             call::Session::Settings(names) => Ok(server.facts(self.local).settings(&names)),
             call::Session::Cluster(query) => Ok(server.facts(self.local).cluster(query)),
             // The connection closes after the reply.
