@@ -112,7 +112,7 @@ impl Replier<'_> {
     /// The reply for a table with a field such as `err`.
     fn tagged(&mut self, table: &Table, depth: usize) -> Result<Option<Reply>> {
         let reply = if let Value::String(text) = table.raw_get("err")? {
-            Reply::Error(self.text(&text)?)
+            Reply::Error(self.text(&text)?.trim_matches(['\r', '\n']).to_owned())
         } else if let Value::String(text) = table.raw_get("ok")? {
             Reply::Status(self.text(&text)?.into())
         } else if let Some(number) = as_number(&table.raw_get("double")?) {

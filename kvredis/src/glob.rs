@@ -4,6 +4,10 @@
 /// `\` takes the byte after it literally. It takes no longer than the lengths of both multiplied.
 #[must_use]
 pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
+    // As in Redis, `**` does not match an empty text.
+    if text.is_empty() {
+        return pattern.is_empty() || pattern == b"*";
+    }
     let (mut at, mut read) = (0, 0);
     // Where to go on if the rest does not match: the last `*` then stands for one byte more.
     let mut star: Option<(usize, usize)> = None;

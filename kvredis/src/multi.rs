@@ -9,6 +9,7 @@ use placement::key_tag;
 use crate::call::{Call, Combine};
 use crate::reply::Reply;
 use crate::strings;
+use crate::table::is_valid_key;
 use crate::transaction::{Step, Transaction};
 
 /// What happens to `MSET`, or `MULTI` without `WATCH`, if the keys have different tags.
@@ -135,7 +136,9 @@ impl Plan {
         let Step { database, words } = step;
         let pieces = words[1..].chunks(words_per_key).map(|piece| {
             let words = [&words[..1], piece].concat();
-            self.add(Some(&database.stored(&piece[0])), Step { database, words })
+            // An invalid key has no partition, and any leader can report that it is missing.
+            let key = Some(database.stored(&piece[0])).filter(|key| is_valid_key(key));
+            self.add(Some(key.as_ref().unwrap_or(&first)), Step { database, words })
         });
         Ok(Slot::Steps(pieces.collect(), combine))
     }

@@ -42,6 +42,8 @@ impl Float {
             return Ok(sum.round_dp(DECIMALS).normalize().to_string().into());
         }
         match texts.iter().filter_map(|text| text.parse::<f64>().ok()).sum::<f64>() {
+            // It rounds to zero in the decimals that are printed.
+            sum if sum.abs() < 5e-18 => Ok("0".into()),
             sum if sum.is_finite() => Ok(sum.to_string().into()),
             _ => Err(Reply::error("increment would produce NaN or Infinity")),
         }
@@ -61,6 +63,7 @@ mod tests {
             ("5.0e3", "2.0e2", "5200"),
             ("-0.25", "0.25", "0"),
             ("17179869184", "1.5", "17179869185.5"),
+            ("-1e-30", "0", "0"),
             ("1e30", "0", "1000000000000000000000000000000"),
         ];
         for (one, two, expected) in cases {

@@ -2,6 +2,7 @@
 
 mod expiry;
 mod hashes;
+mod invalid_keys;
 mod keys;
 mod keyspace;
 mod session;
@@ -14,6 +15,7 @@ use crate::database::Database;
 use crate::number::{Float, integer};
 use crate::reply::Reply;
 use crate::strings;
+pub(crate) use invalid_keys::is_valid_key;
 
 /// A command, as `COMMAND` tells it.
 #[derive(Debug)]
@@ -130,10 +132,40 @@ rows! {
     "select" 2 "loading stale fast" NO_KEY session::select;
 }
 
+/// The commands that have subcommands, with the name and the arity of each.
+const SUBCOMMANDS: [(&str, &[(&str, i64)]); 5] = [
+    (
+        "client",
+        &[
+            ("id", 2),
+            ("getname", 2),
+            ("setname", 3),
+            ("info", 2),
+            ("setinfo", 4),
+            ("no-evict", 3),
+            ("no-touch", 3),
+        ],
+    ),
+    ("cluster", &[("slots", 2), ("shards", 2), ("nodes", 2), ("info", 2), ("myid", 2)]),
+    ("command", &[("count", 2), ("info", -2), ("list", 2), ("getkeys", -4)]),
+    ("config", &[("get", -3)]),
+    ("script", &[("load", 3), ("exists", -3), ("flush", -2), ("kill", 2)]),
+];
+
+/// Why a request is not a command.
+enum Mismatch {
+    Command,
+    Subcommand(&'static Row),
+    /// The number of arguments is wrong for the command with this full name.
+    Arity(String),
+}
+
 /// The words of a request, and when it came.
 struct Arguments<'a> {
     /// The command's name, in small letters.
     name: &'static str,
+    /// The subcommand's name in lower case; empty if there is none.
+    subcommand: &'static str,
     /// All words, the name included.
     words: &'a [Bytes],
     origin: Origin,
@@ -185,6 +217,18 @@ fn number(word: &[u8]) -> Result<i64, Reply> {
     integer(word).ok_or_else(|| Reply::error(strings::NOT_AN_INTEGER))
 }
 
+/// Parses an integer within a range.
+fn number_within(word: &[u8], least: i64, most: i64) -> Result<i64, Reply> {
+    Some(number(word)?).filter(|number| (least..=most).contains(number)).ok_or_else(|| {
+        Reply::error(format_args!("value is out of range, value must between {least} and {most}"))
+    })
+}
+
+fn database(word: &[u8]) -> Result<Database, Reply> {
+    Database::new(number_within(word, i32::MIN.into(), i32::MAX.into())?)
+        .ok_or_else(|| Reply::error("DB index is out of range"))
+}
+
 fn wrong_number(name: &str) -> Reply {
     Reply::error(format_args!("wrong number of arguments for '{name}' command"))
 }
@@ -203,23 +247,61 @@ fn row(name: &[u8]) -> Option<&'static Row> {
 /// # Errors
 /// The reply that says what is wrong.
 pub fn parse(request: &[Bytes], origin: Origin) -> Result<Call, Reply> {
-    let row = look_up(request)?;
-    (row.parse)(&Arguments { name: row.name, words: request, origin })
+    let (row, subcommand) = look_up(request).map_err(|mismatch| mismatch.reply(request))?;
+    row.call(subcommand, request, origin)
 }
 
-/// Checks that a request names a supported command and has the right number of arguments.
+/// As [`parse`], for a command that a script calls. As in Redis, the command's flags decide whether it is allowed,
+/// whatever its arguments are.
+pub(crate) fn parse_in_script(
+    request: &[Bytes],
+    origin: Origin,
+    is_read_only: bool,
+) -> Result<Call, Reply> {
+    let (row, subcommand) = look_up(request).map_err(|mismatch| match mismatch {
+        Mismatch::Command | Mismatch::Subcommand(_) => {
+            Reply::error("Unknown Redis command called from script")
+        }
+        Mismatch::Arity(_) => {
+            Reply::error("Wrong number of args calling Redis command from script")
+        }
+    })?;
+    if row.has_flag("noscript") {
+        return Err(Reply::error("This Redis command is not allowed from script"));
+    }
+    if is_read_only && row.has_flag("write") {
+        return Err(Reply::error("Write commands are not allowed from read-only scripts."));
+    }
+    row.call(subcommand, request, origin)
+}
+
+/// Checks that a request names a supported command and subcommand, and has the right number of arguments.
 ///
 /// # Errors
 /// The reply that says what is wrong.
 pub fn check(request: &[Bytes]) -> Result<(), Reply> {
-    look_up(request).map(drop)
+    look_up(request).map(drop).map_err(|mismatch| mismatch.reply(request))
 }
 
-/// The command of a request, if it is known and has the right number of arguments.
-pub(crate) fn look_up(request: &[Bytes]) -> Result<&'static Row, Reply> {
-    let Some(name) = request.first() else { return syntax() };
-    let row = row(name).ok_or_else(|| unknown(request))?;
-    if row.takes(request.len()) { Ok(row) } else { Err(wrong_number(row.name)) }
+/// The command of a request, and the name of its subcommand.
+fn look_up(request: &[Bytes]) -> Result<(&'static Row, &'static str), Mismatch> {
+    let row = request.first().and_then(|name| row(name)).ok_or(Mismatch::Command)?;
+    if !takes(row.arity, request.len()) {
+        return Err(Mismatch::Arity(row.name.to_owned()));
+    }
+    let known = SUBCOMMANDS.iter().find(|(name, _)| *name == row.name);
+    let Some(((_, known), word)) = known.zip(request.get(1)) else { return Ok((row, "")) };
+    let found = known.iter().find(|(name, _)| name.as_bytes().eq_ignore_ascii_case(word));
+    let &(name, arity) = found.ok_or(Mismatch::Subcommand(row))?;
+    if !takes(arity, request.len()) {
+        return Err(Mismatch::Arity(format!("{}|{name}", row.name)));
+    }
+    Ok((row, name))
+}
+
+fn takes(arity: i64, words: usize) -> bool {
+    let words = i64::try_from(words).unwrap_or(i64::MAX);
+    if arity < 0 { words >= -arity } else { words == arity }
 }
 
 /// The name of a supported command, in lower case.
@@ -228,9 +310,18 @@ pub(crate) fn name_of(word: &[u8]) -> Option<&'static str> {
 }
 
 impl Row {
-    fn takes(&self, words: usize) -> bool {
-        let words = i64::try_from(words).unwrap_or(i64::MAX);
-        if self.arity < 0 { words >= -self.arity } else { words == self.arity }
+    fn call(
+        &self,
+        subcommand: &'static str,
+        words: &[Bytes],
+        origin: Origin,
+    ) -> Result<Call, Reply> {
+        let call = (self.parse)(&Arguments { name: self.name, subcommand, words, origin })?;
+        Ok(invalid_keys::treat_as_missing(call))
+    }
+
+    fn has_flag(&self, flag: &str) -> bool {
+        self.flags.split(' ').any(|it| it == flag)
     }
 
     /// What `COMMAND INFO` tells.
@@ -256,11 +347,34 @@ impl Row {
     }
 }
 
+impl Mismatch {
+    fn reply(self, request: &[Bytes]) -> Reply {
+        match self {
+            Self::Command if request.is_empty() => Reply::error(strings::SYNTAX),
+            Self::Command => unknown(request),
+            Self::Subcommand(row) => Reply::error(format_args!(
+                "unknown subcommand '{}'. Try {} HELP.",
+                shown(&request[1], SHOWN_MAX),
+                row.name.to_ascii_uppercase()
+            )),
+            Self::Arity(name) if name == "exec" => Reply::Error(
+                "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' \
+                 command"
+                    .to_owned(),
+            ),
+            Self::Arity(name) => wrong_number(&name),
+        }
+    }
+}
+
+/// The most bytes of a request that an error quotes.
+const SHOWN_MAX: usize = 128;
+
+fn shown(word: &[u8], bytes_max: usize) -> String {
+    String::from_utf8_lossy(&word[..word.len().min(bytes_max)]).into_owned()
+}
+
 fn unknown(request: &[Bytes]) -> Reply {
-    const SHOWN_MAX: usize = 128;
-    let shown = |word: &[u8], most: usize| {
-        String::from_utf8_lossy(&word[..word.len().min(most)]).into_owned()
-    };
     let mut arguments = String::new();
     for word in &request[1..] {
         if arguments.len() >= SHOWN_MAX {

@@ -92,10 +92,7 @@ impl Commands<'_> {
                 if words.first().is_some_and(|name| name.eq_ignore_ascii_case(b"exec")) =>
             {
                 self.session.multi = Multi::default();
-                let cause = cause.trim_start_matches("ERR ");
-                return Some(Reply::Error(format!(
-                    "EXECABORT Transaction discarded because of: {cause}"
-                )));
+                return Some(Reply::Error(cause));
             }
             call => call,
         };

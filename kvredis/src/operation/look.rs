@@ -14,6 +14,8 @@ pub enum Look {
     Value,
     /// The value, or null if it is no string.
     ValueIfString,
+    /// Null, whatever the key holds. It keeps the position of an invalid key in the reply to `MGET`.
+    Nothing,
     /// The bytes between two places, both included; from the end where negative.
     Range(i64, i64),
     /// Its length.
@@ -35,7 +37,7 @@ impl Look {
     pub(super) fn answer(self, record: Option<&Record>, now_ms: u64) -> Reply {
         let Some(record) = record else {
             return match self {
-                Self::Value | Self::ValueIfString => Reply::Null,
+                Self::Value | Self::ValueIfString | Self::Nothing => Reply::Null,
                 Self::Range(_, _) => Reply::Bulk(Bytes::new()),
                 Self::Length | Self::Exists => Reply::Number(0),
                 Self::Type => Reply::status("none"),
@@ -48,6 +50,7 @@ impl Look {
             Self::Value | Self::ValueIfString => Reply::Bulk(record.value.clone()),
             Self::Range(first, last) => Reply::Bulk(range(&record.value, first, last)),
             Self::Length => Reply::count(record.value.len()),
+            Self::Nothing => Reply::Null,
             Self::Exists => Reply::Number(1),
             Self::Type => Reply::status(hash::type_of(record)),
             Self::Expiry { is_absolute, in_millis } => match record.expires_at_ms {

@@ -2,7 +2,7 @@
 
 use super::keys::on_key;
 use super::keyspace::scan_options;
-use super::{Arguments, number, syntax};
+use super::{Arguments, number_within, syntax};
 use crate::call::Call;
 use crate::hash::{HashRead, HashWrite};
 use crate::operation::Deed;
@@ -51,7 +51,7 @@ pub(super) fn hvals(arguments: &Arguments<'_>) -> Parsed {
 }
 
 pub(super) fn hscan(arguments: &Arguments<'_>) -> Parsed {
-    read(arguments, HashRead::Scan(scan_options(&arguments.words[2..])?.pattern))
+    read(arguments, HashRead::Scan(scan_options(arguments, 2)?.pattern))
 }
 
 pub(super) fn hset(arguments: &Arguments<'_>) -> Parsed {
@@ -86,13 +86,14 @@ pub(super) fn hincrbyfloat(arguments: &Arguments<'_>) -> Parsed {
 pub(super) fn hrandfield(arguments: &Arguments<'_>) -> Parsed {
     /// A negative count repeats fields, so the size of the hash does not bound the reply.
     const REPEATS_MAX: i64 = 100_000;
+    let count = arguments.words.get(2).map(|word| number_within(word, -i64::MAX, i64::MAX));
+    let count = count.transpose()?;
     let with_values = match arguments.words.get(3..).unwrap_or_default() {
         [] => false,
         [word] if word.eq_ignore_ascii_case(b"withvalues") => true,
         _ => return syntax(),
     };
-    let count = arguments.words.get(2).map(|word| number(word)).transpose()?;
-    if count.is_some_and(|count| count < -REPEATS_MAX) {
+    if count.is_some_and(|count| count < -REPEATS_MAX || (with_values && count > i64::MAX / 2)) {
         return Err(Reply::error("value is out of range"));
     }
     let count = count.map(|count| i32::try_from(count).unwrap_or(i32::MAX));

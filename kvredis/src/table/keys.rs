@@ -154,15 +154,17 @@ pub(super) fn set(arguments: &Arguments<'_>) -> Parsed {
 
 /// `GETEX key [EX seconds | PX millis | EXAT time | PXAT time | PERSIST]`
 pub(super) fn getex(arguments: &Arguments<'_>) -> Parsed {
-    let ends = match &arguments.words[2..] {
-        [] => return get(arguments),
-        [word] if word.eq_ignore_ascii_case(b"persist") => Ends::Never,
-        [word, time] => {
-            let word = word.to_ascii_lowercase();
-            match &word[..] {
-                b"ex" | b"px" | b"exat" | b"pxat" => ends_of_word(arguments, &word, time)?,
-                _ => return syntax(),
-            }
+    let options = &arguments.words[2..];
+    let Some(option) = options.first() else { return get(arguments) };
+    let option = option.to_ascii_lowercase();
+    // An option can be repeated, and its last time counts.
+    let repeats = |length: usize| {
+        options.chunks(length).all(|it| it.len() == length && it[0].eq_ignore_ascii_case(&option))
+    };
+    let ends = match &option[..] {
+        b"persist" if repeats(1) => Ends::Never,
+        b"ex" | b"px" | b"exat" | b"pxat" if repeats(2) => {
+            ends_of_word(arguments, &option, &options[options.len() - 1])?
         }
         _ => return syntax(),
     };

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Arguments, number, syntax};
+use super::{Arguments, database, number, syntax};
 use crate::call::{Call, Scan, Transfer};
 use crate::reply::Reply;
 
@@ -10,13 +10,14 @@ type Parsed = Result<Call, Reply>;
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
 pub(super) fn scan(arguments: &Arguments<'_>) -> Parsed {
-    scan_options(&arguments.words[1..]).map(Call::Scan)
+    scan_options(arguments, 1).map(Call::Scan)
 }
 
-/// Parses a cursor and the options after it.
-pub(super) fn scan_options(words: &[Bytes]) -> Result<Scan, Reply> {
+/// Parses the cursor at a position, and the options after it.
+pub(super) fn scan_options(arguments: &Arguments<'_>, position: usize) -> Result<Scan, Reply> {
     /// More than in Redis, where a page costs no way to other nodes.
     const COUNT_DEFAULT: u32 = 100;
+    let words = &arguments.words[position..];
     let cursor = std::str::from_utf8(&words[0]).ok().and_then(|text| text.parse().ok());
     let cursor = cursor.ok_or_else(|| Reply::error("invalid cursor"))?;
     let mut scan = Scan { cursor, pattern: None, count: COUNT_DEFAULT, kind: None };
@@ -28,7 +29,9 @@ pub(super) fn scan_options(words: &[Bytes]) -> Result<Scan, Reply> {
                 ..1 => return syntax(),
                 count => scan.count = u32::try_from(count).unwrap_or(u32::MAX),
             },
-            b"type" => scan.kind = Some(operand.to_ascii_lowercase().into()),
+            b"type" if arguments.name == "scan" => {
+                scan.kind = Some(operand.to_ascii_lowercase().into())
+            }
             _ => return syntax(),
         }
     }
@@ -88,8 +91,8 @@ pub(super) fn copy(arguments: &Arguments<'_>) -> Parsed {
         match &option.to_ascii_lowercase()[..] {
             b"replace" => replaces = true,
             b"db" => {
-                let Some(database) = options.next() else { return syntax() };
-                if number(database)? != i64::from(arguments.origin.database.number()) {
+                let Some(target) = options.next() else { return syntax() };
+                if database(target)? != arguments.origin.database {
                     return Err(Reply::unsupported("COPY to another database"));
                 }
             }

@@ -2,9 +2,8 @@
 
 use bytes::Bytes;
 
-use super::{Arguments, ROWS, Row, row, syntax, wrong_number};
+use super::{Arguments, ROWS, Row, database, row, syntax, takes};
 use crate::call::{Call, ClusterQuery, Session};
-use crate::database::Database;
 use crate::number::integer;
 use crate::reply::{Protocol, Reply};
 
@@ -31,8 +30,7 @@ pub(super) fn echo(arguments: &Arguments<'_>) -> Parsed {
 }
 
 pub(super) fn select(arguments: &Arguments<'_>) -> Parsed {
-    let database = Database::new(arguments.number(1)?);
-    ask(Session::Select(database.ok_or_else(|| Reply::error("DB index is out of range"))?))
+    ask(Session::Select(database(&arguments.words[1])?))
 }
 
 pub(super) fn time(arguments: &Arguments<'_>) -> Parsed {
@@ -42,8 +40,7 @@ pub(super) fn time(arguments: &Arguments<'_>) -> Parsed {
 }
 
 pub(super) fn cluster(arguments: &Arguments<'_>) -> Parsed {
-    let known = [("slots", 2), ("shards", 2), ("nodes", 2), ("info", 2), ("myid", 2)];
-    ask(Session::Cluster(match subcommand(arguments, &known)?.0 {
+    ask(Session::Cluster(match arguments.subcommand {
         "slots" => ClusterQuery::Slots,
         "shards" => ClusterQuery::Shards,
         "nodes" => ClusterQuery::Nodes,
@@ -119,37 +116,9 @@ fn legal_name(word: &Bytes) -> Result<Bytes, Reply> {
     Err(Reply::error("Client names cannot contain spaces, newlines or special characters."))
 }
 
-/// Splits off the name of a subcommand, and checks how many words it takes: so many, or at least so many if negative.
-pub(super) fn subcommand<'a>(
-    arguments: &Arguments<'a>,
-    known: &[(&'static str, i64)],
-) -> Result<(&'static str, &'a [Bytes]), Reply> {
-    let word = &arguments.words[1];
-    let found = known.iter().find(|(name, _)| name.as_bytes().eq_ignore_ascii_case(word));
-    let Some((name, arity)) = found else {
-        let word = String::from_utf8_lossy(&word[..word.len().min(128)]);
-        let command = arguments.name.to_ascii_uppercase();
-        return Err(Reply::error(format_args!("unknown subcommand '{word}'. Try {command} HELP.")));
-    };
-    let row = Row { name, arity: *arity, flags: "", keys: super::NO_KEY, parse: quit };
-    if !row.takes(arguments.words.len()) {
-        return Err(wrong_number(&format!("{}|{name}", arguments.name)));
-    }
-    Ok((name, &arguments.words[2..]))
-}
-
 pub(super) fn client(arguments: &Arguments<'_>) -> Parsed {
-    let known = [
-        ("id", 2),
-        ("getname", 2),
-        ("setname", 3),
-        ("info", 2),
-        ("setinfo", 4),
-        ("no-evict", 3),
-        ("no-touch", 3),
-    ];
-    let (name, operands) = subcommand(arguments, &known)?;
-    match name {
+    let operands = &arguments.words[2..];
+    match arguments.subcommand {
         "id" => ask(Session::Id),
         "getname" => ask(Session::Name),
         "setname" => ask(Session::SetName(legal_name(&operands[0])?)),
@@ -169,8 +138,7 @@ pub(super) fn client(arguments: &Arguments<'_>) -> Parsed {
 }
 
 pub(super) fn config(arguments: &Arguments<'_>) -> Parsed {
-    let (_, patterns) = subcommand(arguments, &[("get", -3)])?;
-    ask(Session::Settings(patterns.to_vec()))
+    ask(Session::Settings(arguments.words[2..].to_vec()))
 }
 
 pub(super) fn info(arguments: &Arguments<'_>) -> Parsed {
@@ -182,9 +150,7 @@ pub(super) fn command(arguments: &Arguments<'_>) -> Parsed {
     if arguments.words.len() == 1 {
         return answered(Reply::Array(all()));
     }
-    let known = [("count", 2), ("info", -2), ("list", 2), ("getkeys", -3)];
-    let (name, words) = subcommand(arguments, &known)?;
-    answered(match (name, words) {
+    answered(match (arguments.subcommand, &arguments.words[2..]) {
         ("count", _) => Reply::count(ROWS.len()),
         ("list", _) => Reply::Array(ROWS.iter().map(|row| Reply::text(row.name)).collect()),
         ("getkeys", words) => keys_of(words)?,
@@ -199,14 +165,15 @@ pub(super) fn command(arguments: &Arguments<'_>) -> Parsed {
 /// The keys in a request.
 fn keys_of(request: &[Bytes]) -> Result<Reply, Reply> {
     let row = row(&request[0]).ok_or_else(|| Reply::error("Invalid command specified"))?;
-    if !row.takes(request.len()) {
+    if !takes(row.arity, request.len()) {
         return Err(Reply::error("Invalid number of arguments specified for command"));
     }
     if row.name.starts_with("eval") {
         let count = integer(&request[2]).and_then(|count| usize::try_from(count).ok());
         let keys = count.and_then(|count| request[3..].get(..count));
-        let keys = keys.ok_or_else(|| Reply::error("Invalid arguments specified for command"))?;
-        return Ok(Reply::Array(keys.iter().cloned().map(Reply::Bulk).collect()));
+        return Ok(Reply::Array(
+            keys.unwrap_or_default().iter().cloned().map(Reply::Bulk).collect(),
+        ));
     }
     let [first, last, step] = row.keys.map(|place| usize::try_from(place).ok());
     let (Some(first @ 1..), Some(step)) = (first, step) else {

@@ -19,7 +19,7 @@ fn what_is_wrong_is_told_in_the_words_of_redis() {
         ("ping a b", "ERR wrong number of arguments for 'ping' command"),
         ("mset a 1 b", "ERR wrong number of arguments for 'mset' command"),
         ("hset a f 1 g", "ERR wrong number of arguments for 'hset' command"),
-        ("hrandfield a -9223372036854775808", "ERR value is out of range"),
+        ("hrandfield a -9223372036854775807", "ERR value is out of range"),
         ("incrbyfloat a x", "ERR value is not a valid float"),
         ("hincrbyfloat a f +inf", "ERR value is NaN or Infinity"),
         ("eval x -1", "ERR Number of keys can't be negative"),
@@ -82,5 +82,17 @@ fn commands_tell_where_their_keys_are() {
     assert_eq!(keys("command getkeys mset a 1 b 2"), 2);
     assert_eq!(keys("command getkeys get a"), 1);
     assert_eq!(keys("command getkeys evalsha x 2 a b c"), 2);
-    assert!(understand("command getkeys ping").is_err());
+    assert!(understand("command getkeys ping a").is_err());
+}
+
+#[test]
+fn only_a_command_that_can_create_an_invalid_key_keeps_it() {
+    let key = "k".repeat(5000);
+    let uses = |line: &str| understand(&line.replace('K', &key)).unwrap().uses().len();
+    for line in ["get K", "getdel K", "set K v xx", "expire K 1", "hdel K f", "rename K a"] {
+        assert_eq!(uses(line), 0, "{line}");
+    }
+    for line in ["set K v", "append K v", "incr K", "setrange K 0 v", "hset K f v", "del K a"] {
+        assert_eq!(uses(line), 1, "{line}");
+    }
 }

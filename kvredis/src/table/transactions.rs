@@ -2,7 +2,6 @@
 
 use super::Arguments;
 use super::keyspace::flush_mode;
-use super::session::subcommand;
 use crate::call::{Call, Control, Eval, ScriptCall};
 use crate::reply::Reply;
 use crate::script::{Script, ScriptId, no_script};
@@ -32,12 +31,17 @@ pub(super) fn watch(arguments: &Arguments<'_>) -> Parsed {
 
 /// `EVAL script count [key ...] [argument ...]`, and its three other forms.
 pub(super) fn eval(arguments: &Arguments<'_>) -> Parsed {
+    const DIGEST_DIGITS: usize = 40;
+    let is_digest = arguments.name.starts_with("evalsha");
+    if is_digest && arguments.words[1].len() != DIGEST_DIGITS {
+        return Err(no_script());
+    }
     let count = usize::try_from(arguments.number(2)?)
         .map_err(|_| Reply::error("Number of keys can't be negative"))?;
     let (names, rest) = arguments.words[3..]
         .split_at_checked(count)
         .ok_or_else(|| Reply::error("Number of keys can't be greater than number of args"))?;
-    let script = match arguments.name.starts_with("evalsha") {
+    let script = match is_digest {
         true => Err(ScriptId::parse(&arguments.words[1]).ok_or_else(no_script)?),
         false => Ok(Script::parse(arguments.word(1))?),
     };
@@ -51,11 +55,12 @@ pub(super) fn eval(arguments: &Arguments<'_>) -> Parsed {
 }
 
 pub(super) fn script(arguments: &Arguments<'_>) -> Parsed {
-    let known = [("load", 3), ("exists", -3), ("flush", -2), ("kill", 2)];
-    Ok(Call::Scripts(match subcommand(arguments, &known)? {
+    Ok(Call::Scripts(match (arguments.subcommand, &arguments.words[2..]) {
         ("load", words) => ScriptCall::Load(Script::parse(words[0].clone())?),
         ("exists", ids) => ScriptCall::Exists(ids.iter().map(|id| ScriptId::parse(id)).collect()),
-        ("flush", mode) => flush_mode(mode).map(|()| ScriptCall::Flush)?,
+        ("flush", mode) => flush_mode(mode)
+            .map(|()| ScriptCall::Flush)
+            .map_err(|_| Reply::error("SCRIPT FLUSH only support SYNC|ASYNC option"))?,
         // Limits end every script.
         _ => return Err(Reply::Error("NOTBUSY No scripts in execution right now.".to_owned())),
     }))

@@ -13,7 +13,7 @@ use crate::hash::is_hash;
 use crate::operation::{Effect, Event, Operation, wrong_type};
 use crate::reply::Reply;
 use crate::script::{Halt, Interpreter, no_script};
-use crate::table::{Origin, look_up, name_of, parse};
+use crate::table::{Origin, name_of, parse_in_script};
 use crate::{rejection, strings};
 
 pub(super) struct Executor<'e, 'a> {
@@ -87,20 +87,13 @@ impl Executor<'_, '_> {
         origin: Origin,
         is_read_only: bool,
     ) -> Result<Reply, Stop> {
-        if look_up(words).is_err() {
-            if words.first().and_then(|word| name_of(word)).is_some() {
-                return Ok(Reply::error("Wrong number of args calling Redis command from script"));
-            }
+        if words.first().and_then(|word| name_of(word)).is_none() {
             let name = rejection::name(words);
             if !self.rejected.contains(&name) {
                 self.rejected.push(name);
             }
-            return Ok(Reply::error("Unknown Redis command called from script"));
         }
-        match parse(words, origin) {
-            Ok(call) if is_read_only && call.writes() => {
-                Ok(Reply::error("Write commands are not allowed from read-only scripts."))
-            }
+        match parse_in_script(words, origin, is_read_only) {
             Ok(call) => match self.command(call)? {
                 // The size of a value is a limit too, and a script that exceeds a limit changes nothing.
                 error if is_too_long(&error) => Err(Stop::Rejected(error)),
