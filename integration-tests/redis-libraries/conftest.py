@@ -4,17 +4,13 @@ The servers last for the whole session. Tests use unique keys, because ringkv re
 database 0. A module that clears a database has a database number of its own.
 """
 
-import socket
-import subprocess
 import uuid
-from contextlib import contextmanager
-from urllib.parse import urlsplit
 
 import pytest
 import redis
 
-from cluster import Cluster, reserve_ports
-from support import HOST, Server, wait_until
+from servers import run_redis, run_ringkv
+from support import HOST, wait_until
 
 SERVERS = ["redis", "ringkv"]
 
@@ -27,41 +23,6 @@ def pytest_generate_tests(metafunc):
     if "server_name" in metafunc.fixturenames:
         chosen = metafunc.config.getoption("server")
         metafunc.parametrize("server_name", [chosen] if chosen else SERVERS, scope="session")
-
-
-@contextmanager
-def run_redis(directory, *arguments):
-    reservation, port = reserve_ports()
-    log = directory / "redis.log"
-    command = ["redis-server", "--bind", HOST, "--port", str(port), "--save", ""]
-    command += ["--cluster-port", str(port + 1), *arguments]
-
-    def is_listening():
-        assert process.poll() is None, f"redis-server exited: {log.read_text()}"
-        with socket.socket() as probe:
-            return probe.connect_ex((HOST, port)) == 0
-
-    with (
-        reservation,
-        log.open("w") as output,
-        subprocess.Popen(command, cwd=directory, stdout=output, stderr=output) as process,
-    ):
-        try:
-            wait_until(is_listening)
-            yield Server((port,))
-        finally:
-            process.kill()
-
-
-@contextmanager
-def run_ringkv(directory):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("KVNODE_REDIS_CROSS_TAG", "split")
-        cluster = Cluster(directory, "--redis")
-    try:
-        yield Server(tuple(urlsplit(endpoint).port + 2 for endpoint in cluster.endpoints))
-    finally:
-        cluster.close()
 
 
 @pytest.fixture(scope="session")
