@@ -137,6 +137,29 @@ async fn a_node_that_stops_replies_to_a_hanging_command_and_to_those_behind_it()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_stops_reads_a_slow_upload_to_its_end() -> anyhow::Result<()> {
+    /// The upload lasts about 3.5 s, and the node is idle between its pieces.
+    const PIECES: usize = 70;
+    const PAUSE: Duration = Duration::from_millis(50);
+    const PIECE_COMMANDS: usize = 100;
+    let (cluster, port) = start(&[]).await?;
+    let mut redis = Redis::connect(&port.address()).await?;
+    redis.expect("INCR counter -> :1").await?;
+    let piece = encode(&[b"SET", b"key", &[b'v'; 200]]).repeat(PIECE_COMMANDS);
+    let upload = async {
+        let mut ticks = tokio::time::interval(PAUSE);
+        for _ in 0..PIECES {
+            redis.send_bytes(&piece).await?;
+            ticks.tick().await;
+        }
+        replies(&mut redis, PIECES * PIECE_COMMANDS).await
+    };
+    let (replies, _) = tokio::try_join!(upload, cluster.node(0).terminate(STOP_DEADLINE))?;
+    executed_before("-ERR not executed: the node is stopping", &replies)?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_pipelines_of_100_mb_that_read_nothing_stay_within_the_memory_budget()
 -> anyhow::Result<()> {
     const COMMANDS: usize = 1000;

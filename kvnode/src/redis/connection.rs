@@ -22,7 +22,7 @@ use super::session::Session;
 use super::slots::Place;
 use super::socket::Socket;
 use super::transactions::Transactions;
-use super::unexecuted::{Cause, Unexecuted};
+use super::unexecuted::{Cause, SILENCE, Unexecuted};
 use crate::frontend::accept::raised;
 use crate::frontend::auth::Caller;
 use crate::frontend::quotas::{ConnectionQuotas, Quotas, Share};
@@ -43,6 +43,8 @@ const BESIDE_VALUE_BYTES: usize = 64 << 10;
 const RUN_COMMANDS_MAX: usize = 256;
 /// Bytes of requests after which no further command joins them.
 const RUN_BYTES_MAX: usize = 1 << 20;
+/// Clients send longer pipelines in pieces, so the input can run dry in the middle of one.
+const LONG_PIPELINE_COMMANDS: usize = 64;
 
 /// The next request, if it is complete.
 type Next = Result<Option<Request>, ProtocolError>;
@@ -53,6 +55,8 @@ enum End {
     Now,
     /// It has sent what is no request.
     Nonsense(ProtocolError),
+    /// It has sent `QUIT`.
+    Quit,
     /// Its remaining commands are rejected.
     Early(Cause),
 }
@@ -67,6 +71,8 @@ pub struct Connection {
     /// Whether the client has ever pipelined a write. A pipeline can arrive in pieces, so any later request may be part
     /// of one.
     pipelines_writes: bool,
+    /// The number of replies since the connection was last idle.
+    replies_in_a_row: usize,
     input: BytesMut,
     /// Room for what is read next.
     room: usize,
@@ -100,6 +106,7 @@ impl Connection {
             session,
             parser: Parser::new(limits),
             pipelines_writes: false,
+            replies_in_a_row: 0,
             input,
             room: READ_BYTES_MIN,
             ahead,
@@ -122,14 +129,16 @@ impl Connection {
             end = self.serve(&closing) => end,
             () = overdue => End::Early(Cause::Shutdown),
         };
+        let timeout = self.face.frontend.limits().body_pause_max;
         match end {
             End::Now => {}
             End::Nonsense(error) => {
                 self.socket.push(&Reply::error(error), self.session.protocol, None);
-                if self.flush().await.is_ok() {
-                    self.socket.close().await;
-                }
+                Box::pin(self.socket.finish(timeout)).await;
             }
+            End::Quit => Box::pin(self.socket.finish(timeout)).await,
+            // Without a token, a client has executed nothing that it could repeat.
+            End::Early(_) if matches!(self.caller(), Caller::Nobody) => {}
             End::Early(cause) => Box::pin(self.reject_rest(cause)).await,
         }
     }
@@ -164,11 +173,17 @@ impl Connection {
         for _ in 0..self.running {
             self.push(abandoned(), None);
         }
+        let expects_more = self.may_be_mid_pipeline();
         let Self { face, mut socket, session, parser, input, ahead, held, .. } = self;
         let rest = Unexecuted::new(parser, input, matches!(ahead, Some(Ok(Some(_)))).into());
         // This discards an open transaction.
         drop((session, ahead, held));
-        rest.reject(cause, &mut socket, &face).await;
+        rest.reject(cause, expects_more, &mut socket, &face).await;
+    }
+
+    /// Whether the client may send more before it reads, although all of its input has been executed.
+    fn may_be_mid_pipeline(&self) -> bool {
+        self.pipelines_writes && self.replies_in_a_row >= LONG_PIPELINE_COMMANDS
     }
 
     /// Applies the limits of the client's identity to its input.
@@ -237,11 +252,15 @@ impl Connection {
                 biased;
                 read = timeout(patience, self.socket.read(&mut self.input)) => read,
                 () = place.leave.notified() => return Err(End::Now),
-                () = raised(closing.clone()) => return Err(End::Now),
+                () = raised(closing.clone()) => {
+                    let is_early = self.may_be_mid_pipeline() && self.socket.silent_for() < SILENCE;
+                    return Err(if is_early { End::Early(Cause::Shutdown) } else { End::Now });
+                }
             };
             place.note_busy();
             return match read {
                 Ok(Ok(bytes @ 1..)) => {
+                    self.replies_in_a_row = 0;
                     let room = if bytes < self.room { self.room / 2 } else { self.room * 2 };
                     self.room = room.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
                     Ok(())
@@ -410,9 +429,7 @@ impl Connection {
         let (reply, memory) = pipeline::counted(reply, is_write, &quotas, reserved);
         self.push(reply, memory);
         if is_quit {
-            // Nothing after `QUIT` gets a reply.
-            self.flush().await.map_err(|_| End::Now)?;
-            return Err(End::Now);
+            return Err(End::Quit);
         }
         self.flush_if_full().await
     }
@@ -454,6 +471,7 @@ impl Connection {
             reply = in_pipeline(reply);
         }
         self.face.count(&reply);
+        self.replies_in_a_row += 1;
         self.socket.push(&reply, self.session.protocol, memory);
     }
 
@@ -467,7 +485,8 @@ impl Connection {
             self.session.multi.abort_if_contended();
             let is_stalled =
                 self.socket.stalled_for() >= self.face.frontend.limits().body_pause_max;
-            if self.socket.is_blocking_others() || (is_stalled && !self.has_pending_input()) {
+            let is_pipeline = self.pipelines_writes || self.has_pending_input();
+            if self.socket.is_blocking_others() || (is_stalled && !is_pipeline) {
                 return Err(End::Now);
             }
             if let Some(cause) = self.cause_to_end().or(is_stalled.then_some(Cause::Stall)) {

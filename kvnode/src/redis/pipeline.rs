@@ -11,6 +11,7 @@ use kvredis::{Operation, Reply};
 use super::errors::{no_room, reply_dropped};
 use super::keys::Keys;
 use super::transactions::Transactions;
+use super::unexecuted::Cause;
 use crate::frontend::limits::LARGE_ANSWER_BYTES;
 use crate::frontend::quotas::{Quotas, Share};
 
@@ -63,6 +64,10 @@ async fn in_order(
     let mut replies = Vec::with_capacity(commands.len());
     let mut commands = commands.into_iter().peekable();
     while let Some((index, (first, step))) = commands.next() {
+        if client.server.is_out_of_time() {
+            replies.push((index, (Cause::Shutdown.reply(), None)));
+            continue;
+        }
         if !first.is_one_write() {
             let writes = first.writes();
             let reply = client.on_key(first, step, quotas).await.unwrap_or_else(|error| error);

@@ -24,7 +24,7 @@ use super::pipeline::Pipeline;
 use super::session::Session;
 use super::slots::{Place, Slots};
 use super::socket::LINGER;
-use crate::frontend::accept::{enter, farewell, pause_after};
+use crate::frontend::accept::{enter, farewell, pause_after, raised};
 use crate::frontend::quotas::Quota;
 use crate::frontend::state::Frontend;
 use crate::observability::log_once::LogOnce;
@@ -210,7 +210,12 @@ async fn connection(
     let _ = stream.set_nodelay(true);
     let _ = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(SILENCE_MAX));
     let (address, local) = (stream.peer_addr().ok(), stream.local_addr().ok());
-    let Some((stream, entrance)) = enter(stream, &face.frontend).await else { return };
+    let entered = tokio::select! {
+        biased;
+        entered = enter(stream, &face.frontend) => entered,
+        () = raised(closing.clone()) => None,
+    };
+    let Some((stream, entrance)) = entered else { return };
     if entrance == Entrance::Unencrypted {
         return turn_away(stream, entrance).await;
     }

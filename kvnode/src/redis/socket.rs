@@ -226,8 +226,15 @@ impl Socket {
         let _ = timeout(CHECK_EVERY, transfer).await;
     }
 
-    /// Ends the connection so that the client can still read what has been sent.
-    pub async fn close(&mut self) {
+    /// Sends the output unless the client takes none of it for `pause_max`. Then ends the connection so that the client
+    /// can still read what has been sent.
+    pub async fn finish(&mut self, pause_max: Duration) {
+        while !self.send().await {
+            let is_stalled = self.blocked_since.is_some_and(|since| since.elapsed() >= pause_max);
+            if is_stalled || self.is_blocking_others() {
+                return;
+            }
+        }
         let close = async {
             self.stream.shutdown().await?;
             tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await

@@ -15,9 +15,11 @@ use super::socket::Socket;
 /// The input that is parsed between two turns of other tasks.
 const INPUT_BYTES: usize = 64 << 10;
 /// A client that sends nothing for this long has sent its whole pipeline.
-const SILENCE: Duration = Duration::from_millis(500);
-/// A client that keeps sending after it has taken all replies is disconnected after this time.
+pub const SILENCE: Duration = Duration::from_millis(500);
+/// A multiplexing client never falls silent. It is disconnected once its replies have not been blocked for this time,
+/// unless it has sent this many bytes meanwhile, as the upload of a pipeline does.
 const SENDING_MAX: Duration = Duration::from_secs(2);
+const UPLOAD_BYTES_MIN: usize = 128 << 10;
 
 /// Why a connection executes no more commands.
 #[derive(Clone, Copy, Debug)]
@@ -32,7 +34,7 @@ pub enum Cause {
 
 impl Cause {
     /// The reply to each remaining command. It is short, because there can be millions.
-    fn reply(self) -> Reply {
+    pub fn reply(self) -> Reply {
         not_executed(match self {
             Self::Overflow => "the pipeline exceeds the node's buffer",
             Self::Stall => "earlier replies were not read",
@@ -60,14 +62,21 @@ impl Unexecuted {
         this
     }
 
-    /// Replies to all requests, and closes the connection.
-    pub async fn reject(mut self, cause: Cause, socket: &mut Socket, server: &RedisServer) {
-        let (reply, timeout) = (cause.reply(), server.frontend.limits().idle_timeout);
-        let mut caught_up_at: Option<Instant> = None;
+    /// Replies to all requests, and closes the connection. With `expects_more`, waits for requests even if there is none.
+    pub async fn reject(
+        mut self,
+        cause: Cause,
+        expects_more: bool,
+        socket: &mut Socket,
+        server: &RedisServer,
+    ) {
+        let (reply, limits) = (cause.reply(), server.frontend.limits());
+        let (timeout, started) = (limits.idle_timeout, Instant::now());
+        let (mut caught_up_at, mut received) = (None::<Instant>, 0);
         while !socket.is_broken() {
             while socket.has_backlog() {
                 self.input.reserve(INPUT_BYTES.saturating_sub(self.input.len()));
-                socket.take_backlog(&mut self.input);
+                received += socket.take_backlog(&mut self.input);
                 self.parse();
                 yield_now().await;
             }
@@ -76,17 +85,20 @@ impl Unexecuted {
                 self.reply(&reply, socket, server);
             }
             socket.transfer().await;
-            if socket.stalled_for() >= timeout || socket.is_blocking_others() {
+            let is_overdue = started.elapsed() >= limits.body_timeout + timeout;
+            if is_overdue || socket.stalled_for() >= timeout || socket.is_blocking_others() {
                 return;
             }
-            if socket.stalled_for() > Duration::ZERO {
-                caught_up_at = None;
+            let is_uploading =
+                received >= UPLOAD_BYTES_MIN && started.elapsed() < limits.body_timeout;
+            if is_uploading || socket.stalled_for() > Duration::ZERO {
+                (caught_up_at, received) = (None, 0);
             } else if !socket.has_output() {
                 let is_endless =
                     caught_up_at.get_or_insert_with(Instant::now).elapsed() >= SENDING_MAX;
                 let is_complete = !socket.has_backlog()
                     && !self.parser.as_ref().is_some_and(Parser::is_within_request)
-                    && (self.count == 0 || socket.silent_for() >= SILENCE);
+                    && ((self.count == 0 && !expects_more) || socket.silent_for() >= SILENCE);
                 if self.count <= 1 && (is_complete || is_endless) {
                     break;
                 }
@@ -95,8 +107,7 @@ impl Unexecuted {
         if self.count > 0 {
             self.reply(&reply, socket, server);
         }
-        while !socket.send().await && socket.stalled_for() < timeout {}
-        socket.close().await;
+        socket.finish(timeout).await;
     }
 
     fn reply(&mut self, reply: &Reply, socket: &mut Socket, server: &RedisServer) {
