@@ -114,7 +114,7 @@ impl ReadPoint {
     fn get_meta(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         self.snapshot
             .get_cf(self.database.family(Family::Meta), key)
-            .map_err(StorageError::engine("reading a replica's state"))
+            .map_err(|error| self.failed("reading a replica's state", error))
     }
 
     /// Walks over a range without filling the block cache with it.
@@ -157,7 +157,7 @@ impl ReadPoint {
     ) -> Result<Option<Bytes>, StorageError> {
         let key = keys::data(partition, generation, key);
         let record = self.snapshot.get_pinned_cf(self.database.family(Family::Data), key);
-        let record = record.map_err(StorageError::engine("reading a record"))?;
+        let record = record.map_err(|error| self.failed("reading a record", error))?;
         Ok(record.map(|record| Bytes::copy_from_slice(&record)))
     }
 
@@ -179,21 +179,24 @@ impl ReadPoint {
             Err(error) if !may_wait && error.kind() == ErrorKind::Incomplete => {
                 Ok(CacheAnswer::NotInMemory)
             }
-            Err(error) => Err(StorageError::engine("reading a record")(error)),
+            Err(error) => Err(self.failed("reading a record", error)),
         }
     }
 
-    /// Whether a walk has come to the end of its range. Damage is noted while the point is held: once it is released,
-    /// RocksDB may compact what it held on to, and takes no write after a compaction that met damage.
+    /// Whether a walk has come to the end of its range.
     pub(super) fn check_end(
         &self,
         iterator: &DBRawIterator<'_>,
         what: &'static str,
     ) -> Result<(), StorageError> {
-        iterator.status().map_err(|error| {
-            self.database.note_damage(error.as_ref());
-            StorageError::engine(what)(error)
-        })
+        iterator.status().map_err(|error| self.failed(what, error))
+    }
+
+    /// Damage is noted while the point is held: once it is released, RocksDB may compact what it held on to, and takes no
+    /// write after a compaction that met damage.
+    fn failed(&self, what: &'static str, error: rocksdb::Error) -> StorageError {
+        self.database.note_damage(error.as_ref());
+        StorageError::engine(what)(error)
     }
 }
 
