@@ -266,6 +266,10 @@ impl Hash {
         for field in &present {
             self.fields.swap_remove(*field);
         }
+        // Only the fields that remain are counted as memory.
+        if self.fields.len() < self.fields.capacity() / 4 {
+            self.fields.shrink_to_fit();
+        }
         (self.entry_bytes, self.is_shuffled) = (self.entry_bytes - deleted, true);
         Ok(present.len())
     }

@@ -113,7 +113,11 @@ impl Session {
             }
             call::Session::Info(sections) => {
                 let counts = match KeyCounts::are_wanted(&sections) {
-                    true => Some(count_keys(server, &self.caller(frontend)).await?),
+                    true => match count_keys(server, &self.caller(frontend)).await {
+                        Err(error) if sections.len() == 1 => return Err(error),
+                        // The other sections need no partition.
+                        counts => counts.ok(),
+                    },
                     false => None,
                 };
                 Ok(server.facts(self.local).info(&sections, counts.as_ref()))
