@@ -50,12 +50,12 @@ async fn a_client_that_stalls_gets_errors_and_its_open_transaction_is_discarded(
     // A nested `MULTI` is an error that leaves the transaction open.
     redis.send_bytes(&[&b"MULTI\n".repeat(QUEUED)[..], b"EXEC\n"].concat()).await?;
     let mut other = Redis::connect(&port.address()).await?;
+    // The open transaction holds a part of the request buffer until it is discarded.
     wait_for("the buffer to be released", READY_DEADLINE, async || {
         let metrics = cluster.ask(0, "/metrics").await.map_err(|error| error.to_string())?;
-        let failed = "ringkv_redis_commands_total{result=\"failed\"} ";
         let metrics = String::from_utf8_lossy(&metrics);
-        let count = metrics.lines().find_map(|line| line.strip_prefix(failed));
-        count.filter(|count| *count != "0").map(drop).ok_or("no command was rejected".to_owned())
+        let used = metrics.lines().find_map(|line| line.strip_prefix("ringkv_http_bodies_bytes "));
+        (used == Some("0")).then_some(()).ok_or(format!("{used:?} bytes in use"))
     })
     .await?;
     let replies = replies(&mut redis, QUEUED + 1).await?;
