@@ -4,6 +4,7 @@ fn main() {
     const SOURCES: [&str; 4] =
         ["src/compaction/inspect.cc", "src/compaction/rate.cc", "src/memtable.cc", "src/trash.cc"];
     SOURCES.iter().for_each(|source| println!("cargo:rerun-if-changed={source}"));
+    println!("cargo:rerun-if-changed=src/backward_iterator.h");
     let sources = std::env::var("DEP_ROCKSDB_CARGO_MANIFEST_DIR").expect("librocksdb-sys sets it");
     let mut build = cc::Build::new();
     build.cpp(true).std("c++20").flag("-include").flag("cstdint").warnings(false);

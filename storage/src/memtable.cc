@@ -10,8 +10,10 @@
 #include <random>
 #include <vector>
 
+#include "backward_iterator.h"
 #include "db/lookup_key.h"
 #include "memory/allocator.h"
+#include "memory/arena.h"
 #include "rocksdb/memtablerep.h"
 #include "rocksdb/options.h"
 #include "util/coding.h"
@@ -46,20 +48,25 @@ class QueuedList : public MemTableRep {
       : MemTableRep(allocator),
         compare_(compare),
         batch_(batch),
-        list_(SkipListFactory().CreateMemTableRep(compare, allocator, nullptr, nullptr)) {}
+        list_(SkipListFactory().CreateMemTableRep(compare, allocator, nullptr, nullptr)),
+        samples_(compare) {}
 
   // The skip list's handle is the address of the entry.
   KeyHandle Allocate(size_t bytes, char** entry) override { return list_->Allocate(bytes, entry); }
   void Insert(KeyHandle handle) override { Enqueue(static_cast<char*>(handle)); }
   void InsertConcurrently(KeyHandle handle) override { Enqueue(static_cast<char*>(handle)); }
 
-  Iterator* GetIterator(Arena* arena) override { return Merged().GetIterator(arena); }
+  Iterator* GetIterator(Arena* arena) override {
+    using ringkv::BackwardIterator;
+    if (arena == nullptr) return new BackwardIterator(Merged(), samples_);
+    return new (arena->AllocateAligned(sizeof(BackwardIterator))) BackwardIterator(Merged(), samples_);
+  }
   bool Contains(const char* key) const override { return Merged().Contains(key); }
   void Get(const LookupKey& key, void* state, Callback take) override { Merged().Get(key, state, take); }
   uint64_t ApproximateNumEntries(const Slice& from, const Slice& to) override {
     return Merged().ApproximateNumEntries(from, to);
   }
-  // The allocator counts everything but the queue, which holds about one batch.
+  // The allocator counts everything but the samples and the queue, which holds about one batch.
   size_t ApproximateMemoryUsage() override { return 0; }
 
  protected:
@@ -105,6 +112,7 @@ class QueuedList : public MemTableRep {
     for (size_t at = 0; at < batch.size(); at++) {
       __builtin_prefetch(batch[std::min(at + kPrefetchAhead, batch.size() - 1)].entry);
       list_->InsertWithHintConcurrently(batch[at].entry, &hint);
+      samples_.Offer(batch[at].entry);
     }
     delete[] static_cast<char*>(hint);
     return *list_;
@@ -113,6 +121,7 @@ class QueuedList : public MemTableRep {
   const KeyComparator& compare_;
   const size_t batch_;
   const std::unique_ptr<MemTableRep> list_;
+  mutable ringkv::Samples samples_;
   mutable std::mutex merge_mutex_, queue_mutex_;
   mutable std::vector<Queued> queue_;
   // Last, so that its destructor waits for the thread while the other members still exist.

@@ -4,7 +4,7 @@
 //! sorted batches, outside the write lock. Gets use a hash index. Flushes write the same files as with a plain skip list.
 //!
 //! Creating an iterator merges the queue, so it may wait for a batch. Tailing iterators and `Iterator::Refresh` would
-//! miss queued entries, and must not be used.
+//! miss queued entries, and must not be used. `backward_iterator.h` makes a step back about as cheap as a step forward.
 
 #![expect(unsafe_code, reason = "the wrapper offers only RocksDB's own memtables")]
 

@@ -7,6 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use kvcore::Generation;
+use kvcore::partition::Need;
 use kvcore::storage::WriteOp;
 use tempfile::TempDir;
 
@@ -355,6 +356,19 @@ fn a_damaged_file_is_remembered_at_the_next_start() {
     sweep(&database, PARTITION, Generation(2)).unwrap();
     assert!(database.damaged_files().is_empty());
     assert!(!copy.path().join("DAMAGED").exists());
+}
+
+#[test]
+fn a_get_at_a_read_point_notes_damage_while_the_point_is_held() {
+    let (_, target) = source_and_copy(400);
+    let (_, copy) = rotten_copies(&target).pop().unwrap();
+    let (database, _) = open(copy.path());
+    let point = database.read_point();
+    let get = |number: u32| {
+        point.get_part((PARTITION, Generation(2)), &number.to_be_bytes(), Need::Whole, true)
+    };
+    assert!((0..400).any(|number| get(number).is_err()));
+    assert_eq!(database.damaged_files().len(), 1);
 }
 
 #[test]

@@ -38,6 +38,32 @@ fn got(snapshot: &Snapshot<'_>) -> Rows {
 fn check(snapshot: &Snapshot<'_>, expected: &Rows) {
     assert!(got(snapshot) == *expected, "gets differ");
     assert!(listed(snapshot) == *expected, "the listing differs");
+    let reversed = snapshot.iterator(IteratorMode::End).map(Result::unwrap);
+    let reversed = reversed.map(|(key, value)| (key.into_vec(), value.into_vec()));
+    assert!(reversed.eq(expected.clone().into_iter().rev()), "the reverse listing differs");
+}
+
+#[test]
+fn an_iterator_can_turn_at_any_entry() {
+    let directory = TempDir::new().unwrap();
+    let db = open(&directory, true);
+    let keys: Vec<_> = (0..1000_u32).map(u32::to_be_bytes).collect();
+    keys.iter().for_each(|key| db.put(key, []).unwrap());
+    let (mut rng, mut iterator, mut at) = (SmallRng::seed_from_u64(1), db.raw_iterator(), 0);
+    iterator.seek_to_first();
+    for _ in 0..200 {
+        let goal = rng.random_range(0..keys.len());
+        while at != goal {
+            if at < goal {
+                iterator.next();
+                at += 1;
+            } else {
+                iterator.prev();
+                at -= 1;
+            }
+            assert_eq!(iterator.key(), Some(&keys[at][..]));
+        }
+    }
 }
 
 #[test]
@@ -92,7 +118,9 @@ fn readers_see_whole_batches_while_several_threads_overwrite_the_same_keys() {
             let first = &rows[&keys[0]];
             assert!(first[0] != writer || first[1] == round, "an older write came back");
             assert!(rows.len() == keys.len() && rows.values().all(|value| value == first));
-            assert!(round % 25 != 24 || listed(&snapshot) == rows);
+            if round % 25 == 24 {
+                check(&snapshot, &rows);
+            }
         }
     };
     std::thread::scope(|scope| (0..6).for_each(|writer| drop(scope.spawn(move || write(writer)))));
