@@ -135,12 +135,14 @@ fn catching_up(subject: &Move, observed: &Observed, standing: &Standing<'_>) -> 
     if is_lost(subject, observed) {
         return Advance::to(Transition::Lost);
     }
-    if let Reuse::Yes(gate) = reuse(subject, observed) {
-        return match must_agree(subject, standing.staying).all(|id| observed.is_close(id, LAG_MAX))
-        {
-            true => Advance { gate: Some(gate), ..Advance::to(Transition::Verified) },
-            false => Advance::default(),
-        };
+    let are_close =
+        || must_agree(subject, standing.staying).all(|id| observed.is_close(id, LAG_MAX));
+    match reuse(subject, observed) {
+        Reuse::Yes(gate) if are_close() => {
+            return Advance { gate: Some(gate), ..Advance::to(Transition::Verified) };
+        }
+        Reuse::Yes(_) | Reuse::Unknown(_) => return Advance::default(),
+        Reuse::No => {}
     }
     let (Some(watermark), Some(verification)) = (subject.watermark, &observed.verification) else {
         return Advance::default();

@@ -74,6 +74,21 @@ fn only_a_caught_up_replica_of_the_same_generation_passes_without_a_comparison()
 }
 
 #[test]
+fn a_comparison_that_the_earlier_plan_started_does_not_replace_the_earlier_gate() {
+    let (moved, mut observed) = catching_up(Some(EarlierGate { gate: GATE, generation: 7 }));
+    let (index, replicas) = (LogIndex(10), [1, 2, 3, 4].map(ReplicaId).into());
+    observed.verification =
+        Some(Verification::Agreed { index, digest: 2, replicas, generations: Vec::new() });
+    assert_eq!(decide(&moved, &observed).0.gate, None);
+    observed.installations.push(Installation {
+        replica: ReplicaId(4),
+        generation: 7,
+        applied: index,
+    });
+    assert_eq!(decide(&moved, &observed).0.gate, Some(GATE));
+}
+
+#[test]
 fn a_mismatch_that_is_found_before_publication_takes_back_a_reused_gate() {
     let (moved, mut observed) = catching_up(Some(EarlierGate { gate: GATE, generation: 7 }));
     let moved = Move { stage: Stage::Running(Step::Verified), gate: Some(GATE), ..moved };

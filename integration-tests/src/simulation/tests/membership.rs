@@ -13,6 +13,7 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::stage::{FOR_EVER, PARTITION, Stage, group, serving_leader, stored};
 use crate::simulation::profile::{MILLIS, SECONDS, Setup};
+use crate::simulation::world::World;
 
 #[test]
 fn only_a_rollback_reuses_the_gate_at_which_the_old_replica_agreed() {
@@ -40,6 +41,28 @@ fn only_a_rollback_reuses_the_gate_at_which_the_old_replica_agreed() {
             assert_eq!(first.gate == second.gate, is_reused, "{level} {is_rollback}: {second:?}");
         }
         stage.ends_well();
+    }
+}
+
+#[test]
+fn the_gate_waits_briefly_for_an_old_replica_that_is_late() {
+    for (silence, is_compared) in [(2 * SECONDS, true), (FOR_EVER, false)] {
+        let mut stage = Stage::of(3, 1);
+        let (leader, old) = (stage.leader(), stage.followers()[0]);
+        stage.hold(Some(Hold::At(Step::Copying)));
+        stage.plan(&[stage.replace(old, 3)]);
+        stage.await_step(Step::Copying);
+        let until = stage.world.now.saturating_add(silence);
+        stage.world.network.cut(old, leader, until);
+        stage.run(1200 * MILLIS);
+        stage.hold(None);
+        let gated = |world: &World| {
+            let mut moves = world.oracle.cluster()?.plans[0].moves.iter();
+            moves.find(|it| it.partition == PARTITION && it.gate.is_some()).cloned()
+        };
+        stage.until("the gate", |world| gated(world).is_some());
+        let moved = gated(&stage.world).unwrap();
+        assert_eq!(moved.gate_of_old_replica().is_some(), is_compared, "{moved:?}");
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use migration::{Move, Observed};
+use migration::{Move, Observed, Step};
 use placement::{NodeId, PartitionId};
 
 use crate::cluster::ClusterState;
@@ -26,6 +26,8 @@ pub(super) struct DesiredReplicas {
     /// What group 0 was told last of each partition, and when.
     pub told: BTreeMap<PartitionId, (Observed, Time)>,
     pub next_reminder: Time,
+    /// Since when a partition's checksum gate has been waiting for an old replica.
+    pub gates_delayed: BTreeMap<GroupId, Time>,
 }
 
 #[derive(Clone, Debug)]
@@ -67,6 +69,10 @@ impl DesiredReplicas {
         let moves = &self.moves;
         self.told.retain(|partition, _| moves.contains_key(partition));
         self.gone.retain(|group, _| group.partition().is_some_and(|it| moves.contains_key(&it)));
+        self.gates_delayed.retain(|group, _| {
+            let open = group.partition().and_then(|it| moves.get(&it));
+            open.into_iter().flatten().any(|it| it.moved.stage.step() == Some(Step::CatchingUp))
+        });
     }
 
     /// A replica here has ended: another may be wanted in its place.

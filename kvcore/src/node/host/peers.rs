@@ -21,6 +21,7 @@ pub(in crate::node) struct Peers {
     /// Each with the time until which it is fresh.
     heard: BTreeMap<NodeId, (Time, NodeHeartbeat)>,
     stalled_at: BTreeMap<NodeId, Time>,
+    fit_until: BTreeMap<NodeId, Time>,
     pub rooms: Rooms,
 }
 
@@ -29,9 +30,10 @@ impl Peers {
     pub fn note<R>(&mut self, node: NodeId, heartbeat: NodeHeartbeat, turn: &Turn<'_, R>) {
         let fresh_for = turn.settings.scaled(turn.settings.node_heartbeat) * FRESH_INTERVALS;
         self.heard.insert(node, (turn.now + fresh_for, heartbeat));
-        if !heartbeat.disk_ok {
-            self.stalled_at.insert(node, turn.now);
-        }
+        match heartbeat.disk_ok {
+            true => self.fit_until.insert(node, turn.now + fresh_for),
+            false => self.stalled_at.insert(node, turn.now),
+        };
     }
 
     /// The last heartbeat of a node.
@@ -42,6 +44,11 @@ impl Peers {
     /// Whether a node was heard lately and its disk is well: only such a node is given leaderships.
     pub fn is_fit(&self, node: NodeId, now: Time) -> bool {
         self.heard.get(&node).is_some_and(|(until, heartbeat)| heartbeat.disk_ok && now < *until)
+    }
+
+    /// Whether a node was fit at any time within the last `period`.
+    pub fn was_fit_within(&self, node: NodeId, period: Duration, now: Time) -> bool {
+        self.fit_until.get(&node).is_some_and(|until| now < *until + period)
     }
 
     /// Whether a node has lately reported that its disk stalls.

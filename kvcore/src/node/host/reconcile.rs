@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use migration::{
     Desired, GroupStep, Move, Next, Observed, Stage, Step, installation_wanted, reconcile,
@@ -28,6 +29,8 @@ use crate::settings::Settings;
 const REMINDERS_EVERY_HEARTBEATS: u32 = 1;
 /// Comparisons of digests that a node starts at a time: each scans a partition on every owner.
 const VERIFICATIONS_MAX: usize = 16;
+/// How long a checksum gate waits for an old replica that is behind.
+const OLD_REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<R> Host<R> {
     /// The view changed: replicas get their rank, and what has no place any more is found.
@@ -222,6 +225,9 @@ impl<R> Host<R> {
         if !wanted || busy() >= self.shards().share(VERIFICATIONS_MAX) {
             return;
         }
+        if self.is_gate_delayed(group, observed, moves, turn) {
+            return;
+        }
         let Some(replica) = self.touch(group) else { return };
         let close = |member: &&Member| {
             member.replica != observed.leader
@@ -235,6 +241,28 @@ impl<R> Host<R> {
             asked,
             turn,
         );
+    }
+
+    /// Whether the gate waits for an old replica. One that misses the gate makes a rollback read the whole partition.
+    /// But a plan must also drain a slow or dead node, so the wait is short, and only for a node that was recently fit.
+    fn is_gate_delayed(
+        &mut self,
+        group: GroupId,
+        observed: &Observed,
+        moves: &[OpenMove],
+        turn: &Turn<'_, R>,
+    ) -> bool {
+        let timeout = turn.settings.scaled(OLD_REPLICA_TIMEOUT);
+        let at_gate = |it: &&Move| it.stage.step() == Some(Step::CatchingUp) && !it.lose_is_dead;
+        let mut old = moves.iter().map(|open| &open.moved).filter(at_gate).filter_map(|it| it.lose);
+        let is_late = old.any(|it| {
+            observed.contains(it.replica)
+                && !observed.is_close(it.replica, migration::LAG_MAX)
+                && self.peers.was_fit_within(it.node, timeout, turn.now)
+        });
+        is_late
+            && turn.now.since(*self.desired.gates_delayed.entry(group).or_insert(turn.now))
+                < timeout
     }
 
     /// Tells the holders of condemned replicas to destroy them, again and again until they have.
