@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use kvapi::Security;
+use kvapi::stream::Stream;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -14,12 +16,18 @@ const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A connection that speaks RESP2.
 #[derive(Debug)]
-pub struct Redis(BufReader<TcpStream>);
+pub struct Redis(BufReader<Stream>);
 
 impl Redis {
     /// Connects to a node's Redis address.
     pub async fn connect(address: &str) -> anyhow::Result<Self> {
-        Ok(Self(BufReader::new(TcpStream::connect(address).await?)))
+        Ok(Self(BufReader::new(Stream::Plain(TcpStream::connect(address).await?))))
+    }
+
+    /// Connects with TLS. The client has no token until it sends `AUTH`.
+    pub async fn connect_tls(address: &str, security: &Security) -> anyhow::Result<Self> {
+        let stream = TcpStream::connect(address).await?;
+        Ok(Self(BufReader::new(security.connect(stream, address).await?)))
     }
 
     /// Sends a command and does not wait.
@@ -29,7 +37,8 @@ impl Redis {
 
     /// Sends [encoded](encode) commands and does not wait.
     pub async fn send_bytes(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
-        Ok(self.0.write_all(bytes).await?)
+        self.0.write_all(bytes).await?;
+        Ok(self.0.flush().await?)
     }
 
     /// Closes the sending direction.
@@ -92,7 +101,7 @@ impl Redis {
 
     /// Sends commands of words without spaces in one write, and returns their whole replies.
     pub async fn pipeline(&mut self, lines: &[&str]) -> anyhow::Result<Vec<String>> {
-        self.0.write_all(format!("{}\r\n", lines.join("\r\n")).as_bytes()).await?;
+        self.send_bytes(format!("{}\r\n", lines.join("\r\n")).as_bytes()).await?;
         let mut replies = Vec::new();
         for _ in lines {
             replies.push(self.whole_reply().await?);

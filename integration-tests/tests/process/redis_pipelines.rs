@@ -7,10 +7,13 @@ use anyhow::{Context, ensure};
 use futures_util::future::try_join_all;
 use integration_tests::cluster::ports::{self, Reservation};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
+use integration_tests::plans::kvctl_ok;
 use integration_tests::redis::{Redis, encode};
 use integration_tests::wait::wait_for;
 use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 use tokio::process::Command;
+use tokio::time::timeout;
 
 use crate::greedy_clients::peak_resident_bytes;
 
@@ -20,6 +23,7 @@ const VALUE_BYTES: usize = 100_000;
 /// So many values exceed the node's buffer and the kernel's.
 const OVERFLOWING: usize = 600;
 const OVERFLOW: &str = "-ERR not executed: the pipeline exceeds the node's buffer";
+const STOPPING: &str = "-ERR not executed: the node is stopping";
 const STOP_DEADLINE: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,28 +113,136 @@ async fn a_short_pipeline_is_executed_although_its_client_disconnects() -> anyho
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_stops_replies_to_a_hanging_command_and_to_those_behind_it()
--> anyhow::Result<()> {
-    let options = ClusterOptions { is_secure: false, ..ClusterOptions::default() };
-    let mut cluster = Cluster::start(options).await?;
-    let port = ports::reserve()?;
-    let arguments = ["--redis-addr", &port.address(), "--request-timeout", "60s"];
-    let spare = cluster.add_spare_with("z1", &arguments).await?;
-    let mut redis = Redis::connect(&port.address()).await?;
-    wait_for("a write", READY_DEADLINE, async || match redis.ask("SET a 1").await {
-        Ok(reply) if reply == "+OK" => Ok(()),
-        other => Err(format!("{other:?}")),
+async fn a_pipeline_over_tls_ends_with_an_error_for_each_unexecuted_command() -> anyhow::Result<()>
+{
+    let (cluster, _, mut redis) = start_secure(&[]).await?;
+    let token = kvctl_ok(&cluster, &["token", "create", "app", "--write", "counter"]).await?;
+    wait_for("the token", READY_DEADLINE, async || {
+        match redis.call(&["AUTH", token.trim()]).await {
+            Ok(reply) if reply == "+OK" => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     })
     .await?;
-    (0..3).try_for_each(|node| cluster.node(node).pause())?;
+    let command = echo();
+    for _ in 0..OVERFLOWING {
+        redis.send_bytes(&command).await?;
+    }
+    executed_before(OVERFLOW, &replies(&mut redis, OVERFLOWING).await?)?;
+    redis.expect_end().await?;
+    cluster.finish()
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_without_a_token_is_disconnected_if_it_sends_and_reads_nothing()
+-> anyhow::Result<()> {
+    /// Far more than the node's buffer and the kernel's.
+    const BYTES_MAX: usize = 256 << 20;
+    let (cluster, _, mut redis) = start_secure(&["--body-idle-timeout", "1s"]).await?;
+    let (piece, mut sent) = (b"GET a\n".repeat(10_000), 0);
+    while timeout(READY_DEADLINE, redis.send_bytes(&piece)).await.context("still open")?.is_ok() {
+        sent += piece.len();
+        ensure!(sent < BYTES_MAX, "the node keeps reading");
+    }
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_stops_does_not_wait_for_a_tls_handshake() -> anyhow::Result<()> {
+    let (cluster, port, _) = start_secure(&[]).await?;
+    let _silent = TcpStream::connect(port.address()).await?;
+    // Connections are accepted in order.
+    let security = &cluster.credentials().context("no credentials")?.security;
+    drop(Redis::connect_tls(&port.address(), security).await?);
+    cluster.node(0).terminate(STOP_DEADLINE).await?;
+    let log = cluster.node(0).log();
+    ensure!(!log.contains("Redis connections that did not finish"), "{log}");
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_pauses_after_its_last_command_still_gets_all_replies() -> anyhow::Result<()>
+{
+    const VALUE_BYTES: usize = 1 << 20;
+    /// The reply exceeds the kernel's buffers.
+    const COPIES: usize = 15;
+    let (cluster, port) = start(&["--body-idle-timeout", "1s"]).await?;
+    let mut redis = Redis::connect(&port.address()).await?;
+    ensure!(redis.call(&["SET", "a", &"v".repeat(VALUE_BYTES)]).await? == "+OK");
+    redis.send_bytes(format!("INCR b\nMGET{}\n", " a".repeat(COPIES)).as_bytes()).await?;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    ensure!(redis.reply().await? == ":1");
+    ensure!(redis.whole_reply().await?.len() > COPIES * VALUE_BYTES);
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_stops_ends_a_parallel_run_between_its_commands() -> anyhow::Result<()> {
+    /// Each of them waits for the request timeout, so together they outlast the shutdown.
+    const COMMANDS: usize = 200;
+    let arguments = ["--redis-pipeline", "parallel", "--request-timeout", "300ms"];
+    let (cluster, spare, mut redis) = start_without_majority(&arguments).await?;
+    let reads = b"GET {tag}a\nGET {tag}b\n".repeat(COMMANDS / 2);
+    redis.send_bytes(&[b"PING\n", &reads[..]].concat()).await?;
+    ensure!(redis.reply().await? == "+PONG");
+    cluster.node(spare).terminate(STOP_DEADLINE).await?;
+    executed_before(STOPPING, &replies(&mut redis, COMMANDS).await?)?;
+    (0..3).try_for_each(|node| cluster.node(node).resume())?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reply_in_a_parallel_run_does_not_wait_for_the_timeouts_of_all_later_commands()
+-> anyhow::Result<()> {
+    /// Their timeouts add up to more than the client waits for a reply.
+    const COMMANDS: usize = 200;
+    let arguments = ["--redis-pipeline", "parallel", "--request-timeout", "300ms"];
+    let (cluster, _, mut redis) = start_without_majority(&arguments).await?;
+    redis.send_bytes(&[&b"GET first\n"[..], &b"GET later\n".repeat(COMMANDS)].concat()).await?;
+    let replies = replies(&mut redis, 3).await?;
+    ensure!(replies.iter().all(|it| it.starts_with('-')), "{replies:?}");
+    (0..3).try_for_each(|node| cluster.node(node).resume())?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_reads_of_a_parallel_run_may_exceed_the_response_buffer() -> anyhow::Result<()> {
+    const KEYS: usize = 100;
+    let (cluster, port) = start(&["--redis-pipeline", "parallel"]).await?;
+    let mut redis = Redis::connect(&port.address()).await?;
+    let value = |key: usize| format!("{key:05}").repeat(100_000);
+    for key in 0..KEYS {
+        ensure!(redis.call(&["SET", &key.to_string(), &value(key)]).await? == "+OK");
+    }
+    // A read that is postponed must still come before the write.
+    let lines: Vec<_> =
+        (0..KEYS).flat_map(|key| [format!("GET {key}"), format!("SET {key} new")]).collect();
+    let replies = redis.pipeline(&lines.iter().map(String::as_str).collect::<Vec<_>>()).await?;
+    for (key, pair) in replies.chunks(2).enumerate() {
+        ensure!(pair == [value(key), "+OK".to_owned()], "{key}: {:.100}, {}", pair[0], pair[1]);
+    }
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn info_keeps_its_other_sections_if_keys_cannot_be_counted() -> anyhow::Result<()> {
+    let (cluster, _, mut redis) = start_without_majority(&["--request-timeout", "300ms"]).await?;
+    redis.expect("INFO keyspace -> -...\nINFO server keyspace -> # Server...").await?;
+    (0..3).try_for_each(|node| cluster.node(node).resume())?;
+    cluster.finish()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_stops_replies_to_a_hanging_command_and_to_those_behind_it()
+-> anyhow::Result<()> {
+    let (cluster, spare, mut redis) = start_without_majority(&["--request-timeout", "60s"]).await?;
     redis.send_bytes(b"PING\nINCR a\nINCR b\n").await?;
     ensure!(redis.reply().await? == "+PONG", "a reply waits for the next command");
     let (_, status) = cluster.node(spare).terminate(STOP_DEADLINE).await?;
     ensure!(status.success(), "{status}");
     let replies = replies(&mut redis, 2).await?;
     ensure!(replies[0].starts_with("-ERR outcome unknown"), "{replies:?}");
-    ensure!(replies[1] == "-ERR not executed: the node is stopping", "{replies:?}");
+    ensure!(replies[1] == STOPPING, "{replies:?}");
     redis.expect_end().await?;
     (0..3).try_for_each(|node| cluster.node(node).resume())?;
     cluster.finish()
@@ -138,24 +250,27 @@ async fn a_node_that_stops_replies_to_a_hanging_command_and_to_those_behind_it()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_stops_reads_a_slow_upload_to_its_end() -> anyhow::Result<()> {
-    /// The upload lasts about 3.5 s, and the node is idle between its pieces.
-    const PIECES: usize = 70;
+    /// The upload lasts about 4.5 s, and the node is idle between its pieces.
+    const PIECES: usize = 90;
     const PAUSE: Duration = Duration::from_millis(50);
-    const PIECE_COMMANDS: usize = 100;
     let (cluster, port) = start(&[]).await?;
-    let mut redis = Redis::connect(&port.address()).await?;
-    redis.expect("INCR counter -> :1").await?;
-    let piece = encode(&[b"SET", b"key", &[b'v'; 200]]).repeat(PIECE_COMMANDS);
-    let upload = async {
+    let command = encode(&[b"SET", b"key", &[b'v'; 200]]);
+    let upload = async |piece_bytes: usize| {
+        let mut redis = Redis::connect(&port.address()).await?;
+        let commands = PIECES * piece_bytes / command.len();
         let mut ticks = tokio::time::interval(PAUSE);
-        for _ in 0..PIECES {
-            redis.send_bytes(&piece).await?;
+        for piece in command.repeat(commands).chunks(piece_bytes) {
+            redis.send_bytes(piece).await?;
             ticks.tick().await;
         }
-        replies(&mut redis, PIECES * PIECE_COMMANDS).await
+        executed_before(STOPPING, &replies(&mut redis, commands).await?)
     };
-    let (replies, _) = tokio::try_join!(upload, cluster.node(0).terminate(STOP_DEADLINE))?;
-    executed_before("-ERR not executed: the node is stopping", &replies)?;
+    let stop = async {
+        tokio::time::sleep(4 * PAUSE).await;
+        cluster.node(0).terminate(STOP_DEADLINE).await
+    };
+    // Large pieces of whole commands, and small pieces of which every other one ends within a command.
+    tokio::try_join!(upload(100 * command.len()), upload(5 * command.len() / 2), stop)?;
     cluster.finish()
 }
 
@@ -185,12 +300,46 @@ async fn a_hundred_pipelines_of_100_mb_that_read_nothing_stay_within_the_memory_
 
 /// One node with a Redis port.
 async fn start(more_arguments: &[&str]) -> anyhow::Result<(Cluster, Reservation)> {
+    start_with(false, more_arguments).await
+}
+
+/// One node with a Redis port, and a TLS connection to it that has no token.
+async fn start_secure(more_arguments: &[&str]) -> anyhow::Result<(Cluster, Reservation, Redis)> {
+    let (cluster, port) = start_with(true, more_arguments).await?;
+    let security = &cluster.credentials().context("no credentials")?.security;
+    let redis = Redis::connect_tls(&port.address(), security).await?;
+    Ok((cluster, port, redis))
+}
+
+async fn start_with(
+    is_secure: bool,
+    more_arguments: &[&str],
+) -> anyhow::Result<(Cluster, Reservation)> {
     let port = ports::reserve()?;
     let arguments = ["--redis-addr", &port.address(), "--memory-bytes", &MEMORY_BYTES.to_string()];
     let arguments = arguments.iter().chain(more_arguments).map(|it| (*it).to_owned()).collect();
-    let options =
-        ClusterOptions { nodes: 1, is_secure: false, arguments, ..ClusterOptions::default() };
+    let options = ClusterOptions { nodes: 1, is_secure, arguments, ..ClusterOptions::default() };
     Ok((Cluster::start(options).await?, port))
+}
+
+/// A spare, and a connection to its Redis port. The three other nodes are paused.
+async fn start_without_majority(
+    more_arguments: &[&str],
+) -> anyhow::Result<(Cluster, usize, Redis)> {
+    let options = ClusterOptions { is_secure: false, ..ClusterOptions::default() };
+    let mut cluster = Cluster::start(options).await?;
+    let port = ports::reserve()?;
+    let address = port.address();
+    let arguments = [&["--redis-addr", &address], more_arguments].concat();
+    let spare = cluster.add_spare_with("z1", &arguments).await?;
+    let mut redis = Redis::connect(&address).await?;
+    wait_for("a write", READY_DEADLINE, async || match redis.ask("SET a 1").await {
+        Ok(reply) if reply == "+OK" => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await?;
+    (0..3).try_for_each(|node| cluster.node(node).pause())?;
+    Ok((cluster, spare, redis))
 }
 
 /// A large command with a large reply.

@@ -1,5 +1,7 @@
 //! One connection: requests are parsed and executed in order.
 
+mod input;
+
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,32 +13,26 @@ use kvapi::stream::Stream;
 use kvredis::transaction::Step;
 use kvredis::{Call, Parser, ParserLimits, ProtocolError, Reply, Request, call, rejection};
 use tokio::sync::watch;
-use tokio::task::yield_now;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
+use self::input::READ_BYTES_MIN;
 use super::commands::Commands;
 use super::errors::{STRANGER, abandoned, in_pipeline, is_repeatable, of_refusal};
-use super::pipeline::{self, Piped};
+use super::pipeline::{self, Piped, Run};
 use super::serve::RedisServer;
 use super::session::Session;
 use super::slots::Place;
 use super::socket::Socket;
 use super::transactions::Transactions;
-use super::unexecuted::{Cause, SILENCE, Unexecuted};
+use super::unexecuted::{Cause, Unexecuted};
 use crate::frontend::accept::raised;
 use crate::frontend::auth::Caller;
 use crate::frontend::quotas::{ConnectionQuotas, Quotas, Share};
-use crate::frontend::reading::{BodyError, Pieces, Progress};
+use crate::frontend::reading::BodyError;
 use crate::frontend::rejection::of_body;
 use crate::observability::metrics::RedisOperation;
 use crate::observability::rejections;
 
-/// Room that an idle connection has for the next requests.
-const READ_BYTES_MIN: usize = 4 << 10;
-/// Room that a connection has which sends much.
-const READ_BYTES_MAX: usize = 64 << 10;
-/// What a connection may hold without having it counted.
-const UNCOUNTED_BYTES: usize = 64 << 10;
 /// Bytes of a request beside its value, which may be as long as values can be.
 const BESIDE_VALUE_BYTES: usize = 64 << 10;
 /// Pipelined commands that run together.
@@ -45,6 +41,8 @@ const RUN_COMMANDS_MAX: usize = 256;
 const RUN_BYTES_MAX: usize = 1 << 20;
 /// Clients send longer pipelines in pieces, so the input can run dry in the middle of one.
 const LONG_PIPELINE_COMMANDS: usize = 64;
+/// For this long after a pipeline was split within a command, it may also be split between two commands.
+const SPLIT_REMEMBERED: Duration = Duration::from_secs(1);
 
 /// The next request, if it is complete.
 type Next = Result<Option<Request>, ProtocolError>;
@@ -73,6 +71,8 @@ pub struct Connection {
     pipelines_writes: bool,
     /// The number of replies since the connection was last idle.
     replies_in_a_row: usize,
+    /// When the input last ran dry within a command that followed another.
+    split_at: Option<Instant>,
     input: BytesMut,
     /// Room for what is read next.
     room: usize,
@@ -107,6 +107,7 @@ impl Connection {
             parser: Parser::new(limits),
             pipelines_writes: false,
             replies_in_a_row: 0,
+            split_at: None,
             input,
             room: READ_BYTES_MIN,
             ahead,
@@ -183,7 +184,8 @@ impl Connection {
 
     /// Whether the client may send more before it reads, although all of its input has been executed.
     fn may_be_mid_pipeline(&self) -> bool {
-        self.pipelines_writes && self.replies_in_a_row >= LONG_PIPELINE_COMMANDS
+        let was_split = self.split_at.is_some_and(|at| at.elapsed() < SPLIT_REMEMBERED);
+        self.pipelines_writes && (self.replies_in_a_row >= LONG_PIPELINE_COMMANDS || was_split)
     }
 
     /// Applies the limits of the client's identity to its input.
@@ -217,129 +219,6 @@ impl Connection {
             }
             next => Ok(next),
         }
-    }
-
-    /// Sends what is to be sent, and waits until more has been received.
-    async fn wait(&mut self, closing: &watch::Receiver<bool>) -> Result<(), End> {
-        self.shrink_input();
-        if !self.parser.is_within_request() {
-            self.held = None;
-        }
-        if !self.socket.has_backlog() {
-            self.flush().await?;
-        }
-        self.session.multi.abort_if_contended();
-        let (frontend, place) = (Arc::clone(&self.face.frontend), Arc::clone(&self.place));
-        self.parser.treat_as_stranger(matches!(self.caller(), Caller::Nobody));
-        if self.socket.has_backlog() {
-            self.take_backlog().await;
-            return Ok(());
-        }
-        let limits = frontend.limits();
-        if self.input.is_empty() && !self.parser.is_within_request() {
-            place.note_idle();
-            let is_stranger = matches!(self.caller(), Caller::Nobody);
-            let holds_memory =
-                self.room > READ_BYTES_MIN || self.session.multi.large_memory().is_some();
-            let patience = match is_stranger {
-                true => limits.head_timeout,
-                false if holds_memory => Progress::CHECK_EVERY,
-                false => Duration::MAX,
-            };
-            // The memory of large requests is not kept.
-            self.input = BytesMut::with_capacity(self.room);
-            let read = tokio::select! {
-                biased;
-                read = timeout(patience, self.socket.read(&mut self.input)) => read,
-                () = place.leave.notified() => return Err(End::Now),
-                () = raised(closing.clone()) => {
-                    let is_early = self.may_be_mid_pipeline() && self.socket.silent_for() < SILENCE;
-                    return Err(if is_early { End::Early(Cause::Shutdown) } else { End::Now });
-                }
-            };
-            place.note_busy();
-            return match read {
-                Ok(Ok(bytes @ 1..)) => {
-                    self.replies_in_a_row = 0;
-                    let room = if bytes < self.room { self.room / 2 } else { self.room * 2 };
-                    self.room = room.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
-                    Ok(())
-                }
-                Err(_elapsed) if !is_stranger => {
-                    self.room = READ_BYTES_MIN;
-                    Ok(())
-                }
-                Ok(Ok(0) | Err(_)) | Err(_) => Err(End::Now),
-            };
-        }
-        // The rest of a request has to come, at a certain rate.
-        let mut pieces = Pieces::new(limits);
-        loop {
-            self.reserve_input().await;
-            let read = self.socket.read(&mut self.input);
-            let memory = self.held.as_ref().or(self.session.multi.large_memory());
-            match pieces.next_piece(read, memory).await {
-                Some(Ok(bytes @ 1..)) => pieces.note(bytes),
-                Some(Ok(0) | Err(_)) | None => return Err(End::Now),
-            }
-            self.ahead = match self.next() {
-                Ok(None) => None,
-                next => Some(next),
-            };
-            if self.ahead.is_some() {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Continues with input that was read ahead.
-    async fn take_backlog(&mut self) {
-        self.reserve_input().await;
-        if self.held.is_none() {
-            self.input.reserve(READ_BYTES_MAX / 2);
-        }
-        self.socket.take_backlog(&mut self.input);
-        // Commands such as `PING` never wait, and a backlog can hold millions.
-        yield_now().await;
-    }
-
-    /// Moves the input to a new buffer after a large request. Even an empty remainder keeps the whole old buffer alive.
-    fn shrink_input(&mut self) {
-        if self.held.is_some() {
-            self.input = BytesMut::from(&self.input[..]);
-        }
-    }
-
-    /// Grows the input buffer for the request that is being read. Without memory for that, the request is dropped.
-    async fn reserve_input(&mut self) {
-        let arrived = self.input.len();
-        let missing = self.parser.next_bytes().saturating_sub(arrived);
-        // Once a part of it is there, the rest is likely to follow.
-        let expected = if arrived >= UNCOUNTED_BYTES / 4 { missing } else { missing.min(arrived) };
-        let bytes = self.parser.held_bytes() + arrived + expected + READ_BYTES_MIN;
-        let fits = if bytes <= UNCOUNTED_BYTES {
-            self.shrink_input();
-            self.held = None;
-            true
-        } else if let Some(share) = &mut self.held {
-            share.overdraw_to(bytes)
-        } else {
-            let quotas = self.quotas();
-            let deadline = Instant::now() + self.face.frontend.limits().request_timeout;
-            self.held = match self.session.multi.large_memory().is_some() {
-                // The connection would wait for memory while it holds some.
-                true => {
-                    let mut share = quotas.bodies.empty_share();
-                    share.overdraw_to(bytes).then_some(share)
-                }
-                false => self.socket.during(pin!(quotas.bodies.reserve(bytes, deadline))).await,
-            };
-            self.held.is_some()
-        };
-        if !fits {
-            self.parser.drop_request();
-        }
-        self.input.reserve(if fits { expected + READ_BYTES_MIN } else { READ_BYTES_MIN });
     }
 
     fn quotas(&self) -> Arc<Quotas> {
@@ -390,21 +269,15 @@ impl Connection {
             (None, Ok(Call::Key(first)))
                 if !self.input.is_empty() && server.options.pipeline.joins(&first, &first) =>
             {
-                let (client, run) = (
-                    Transactions { server, caller: &caller },
-                    self.run_from((first, Step { database, words })),
-                );
+                let run = self.run_from((first, Step { database, words }));
                 let writes = run.iter().filter(|(operation, _)| operation.writes()).count();
                 let reads = run.len() - writes;
-                self.running = run.len();
-                let mut run = Box::pin(pipeline::run(client, run, &quotas));
-                let replies = self.socket.during(run.as_mut()).await;
-                self.running = 0;
+                self.pipelines_writes |= writes > 0;
+                let client = Transactions { server, caller: &caller };
+                let result = Box::pin(self.execute_run(run, client, &quotas)).await;
                 note(RedisOperation::Write, writes);
                 note(RedisOperation::Read, reads);
-                self.pipelines_writes |= writes > 0;
-                replies.into_iter().for_each(|(reply, memory)| self.push(reply, memory));
-                return self.flush_if_full().await;
+                return result;
             }
             (None, Ok(call)) => {
                 self.running = 1;
@@ -432,6 +305,37 @@ impl Connection {
             return Err(End::Quit);
         }
         self.flush_if_full().await
+    }
+
+    /// Executes commands together, and sends the replies that are ready after each round.
+    async fn execute_run(
+        &mut self,
+        commands: Vec<Piped>,
+        client: Transactions<'_>,
+        quotas: &Quotas,
+    ) -> Result<(), End> {
+        self.running = commands.len();
+        let mut run = Run::new(commands);
+        while self.running > 0 {
+            self.socket.during(pin!(run.round(client, quotas))).await;
+            self.push_ready(&mut run);
+            let end = self.flush_if_full().await.err();
+            if let Some(end) = end.or_else(|| self.cause_to_end().map(End::Early)) {
+                if let End::Early(cause) = end {
+                    run.reject_rest(cause);
+                    self.push_ready(&mut run);
+                }
+                return Err(end);
+            }
+        }
+        Ok(())
+    }
+
+    fn push_ready(&mut self, run: &mut Run) {
+        while let Some((reply, memory)) = run.take_reply() {
+            self.running -= 1;
+            self.push(reply, memory);
+        }
     }
 
     /// A command, and those after it that can run together with it.

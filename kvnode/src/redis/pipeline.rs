@@ -1,6 +1,8 @@
 //! Pipelined commands on single keys that are executed together.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -15,6 +17,11 @@ use super::unexecuted::Cause;
 use crate::frontend::limits::LARGE_ANSWER_BYTES;
 use crate::frontend::quotas::{Quotas, Share};
 
+/// A tag starts no further command this long into a round, so that replies never wait for several timeouts in a row.
+const ROUND_TIME: Duration = Duration::from_millis(100);
+/// The bytes of large replies to reads that may wait for an earlier reply.
+const EARLY_BYTES_MAX: usize = 2 << 20;
+
 /// How the pipelined commands of a connection run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Pipeline {
@@ -27,6 +34,8 @@ pub enum Pipeline {
 
 /// A command on one key, and its request.
 pub type Piped = (Operation, Step);
+/// A reply, and its memory if it is large.
+pub type Counted = (Reply, Option<Share>);
 
 impl Pipeline {
     /// Whether a command can be executed together with the `first` one of a run.
@@ -39,52 +48,125 @@ fn share_entry(one: &Operation, other: &Operation) -> bool {
     one.is_one_write() && other.is_one_write() && one.key == other.key
 }
 
-/// Executes the commands of each tag in order, and the tags concurrently. Returns the replies in the order of the
-/// commands, with the memory that the large ones take.
-pub async fn run(
-    client: Transactions<'_>,
-    commands: Vec<Piped>,
-    quotas: &Quotas,
-) -> Vec<(Reply, Option<Share>)> {
-    let mut by_tag = BTreeMap::<Bytes, Vec<(usize, Piped)>>::new();
-    for (index, command) in commands.into_iter().enumerate() {
-        by_tag.entry(tag_of(&command.0.key)).or_default().push((index, command));
-    }
-    let tags = join_all(by_tag.into_values().map(|commands| in_order(client, commands, quotas)));
-    let mut replies: Vec<_> = tags.await.into_iter().flatten().collect();
-    replies.sort_unstable_by_key(|(index, _)| *index);
-    replies.into_iter().map(|(_, reply)| reply).collect()
+/// Commands that are executed together: those of each tag in order, and the tags concurrently.
+///
+/// They run in rounds. No command is in flight between two rounds, so the connection can then wait for its client.
+pub struct Run {
+    tags: Vec<Tag>,
+    /// The replies that have not been taken, by the position of their command.
+    replies: BTreeMap<usize, Counted>,
+    /// The position of the next reply.
+    next: usize,
 }
 
-async fn in_order(
-    client: Transactions<'_>,
-    commands: Vec<(usize, Piped)>,
-    quotas: &Quotas,
-) -> Vec<(usize, (Reply, Option<Share>))> {
-    let mut replies = Vec::with_capacity(commands.len());
-    let mut commands = commands.into_iter().peekable();
-    while let Some((index, (first, step))) = commands.next() {
-        if client.server.is_out_of_time() {
-            replies.push((index, (Cause::Shutdown.reply(), None)));
-            continue;
+/// The commands of a tag that have not been executed, with their positions.
+#[derive(Default)]
+struct Tag {
+    commands: VecDeque<(usize, Piped)>,
+    /// Whether the first is a read that waits until its reply is the next one.
+    is_postponed: bool,
+}
+
+struct Round<'a> {
+    client: Transactions<'a>,
+    quotas: &'a Quotas,
+    next: usize,
+    ends_at: Instant,
+    early_bytes: AtomicUsize,
+}
+
+impl Run {
+    pub fn new(commands: Vec<Piped>) -> Self {
+        let mut tags = BTreeMap::<Bytes, Tag>::new();
+        for (position, command) in commands.into_iter().enumerate() {
+            let tag = tags.entry(tag_of(&command.0.key)).or_default();
+            tag.commands.push_back((position, command));
         }
-        if !first.is_one_write() {
-            let writes = first.writes();
-            let reply = client.on_key(first, step, quotas).await.unwrap_or_else(|error| error);
-            replies.push((index, counted(reply, writes, quotas, None)));
-            continue;
-        }
-        let (mut indexes, mut run) = (vec![index], vec![first]);
-        while let Some((index, (next, _))) =
-            commands.next_if(|(_, (it, _))| share_entry(&run[0], it))
-        {
-            indexes.push(index);
-            run.push(next);
-        }
-        let written = Keys::new(&client.server.frontend, client.caller).in_a_row(run).await;
-        replies.extend(indexes.into_iter().zip(written.into_iter().map(|reply| (reply, None))));
+        Self { tags: tags.into_values().collect(), replies: BTreeMap::new(), next: 0 }
     }
-    replies
+
+    /// Executes commands, including the one whose reply is next.
+    pub async fn round(&mut self, client: Transactions<'_>, quotas: &Quotas) {
+        let held = self.replies.values().filter_map(|(_, memory)| memory.as_ref());
+        let early_bytes = AtomicUsize::new(held.map(Share::count).sum());
+        let ends_at = Instant::now() + ROUND_TIME;
+        let round = Round { client, quotas, next: self.next, ends_at, early_bytes };
+        let replies = join_all(self.tags.iter_mut().map(|tag| round.advance(tag))).await;
+        self.replies.extend(replies.into_iter().flatten());
+        self.tags.retain(|tag| !tag.commands.is_empty());
+    }
+
+    /// Gives an error to each command that has not been executed.
+    pub fn reject_rest(&mut self, cause: Cause) {
+        let rest = self.tags.drain(..).flat_map(|tag| tag.commands);
+        self.replies.extend(rest.map(|(position, _)| (position, (cause.reply(), None))));
+    }
+
+    /// The next reply in the order of the commands, if it is ready.
+    pub fn take_reply(&mut self) -> Option<Counted> {
+        self.replies.remove(&self.next).inspect(|_| self.next += 1)
+    }
+}
+
+impl Round<'_> {
+    async fn advance(&self, tag: &mut Tag) -> Vec<(usize, Counted)> {
+        let mut replies = Vec::new();
+        while replies.is_empty() || Instant::now() < self.ends_at {
+            let may_start = |it: &mut (usize, Piped)| !tag.is_postponed || it.0 == self.next;
+            let Some((position, (first, step))) = tag.commands.pop_front_if(may_start) else {
+                break;
+            };
+            if first.is_one_write() {
+                let (mut positions, mut writes) = (vec![position], vec![first]);
+                while let Some((position, (next, _))) =
+                    tag.commands.pop_front_if(|(_, (it, _))| share_entry(&writes[0], it))
+                {
+                    positions.push(position);
+                    writes.push(next);
+                }
+                let written = self.keys().in_a_row(writes).await;
+                replies.extend(positions.into_iter().zip(written.into_iter().map(|it| (it, None))));
+            } else if first.writes() {
+                let reply = self.client.on_key(first, step, self.quotas).await;
+                let reply = reply.unwrap_or_else(|error| error);
+                replies.push((position, counted(reply, true, self.quotas, None)));
+            } else {
+                let reply = self.read(position, first.clone()).await;
+                tag.is_postponed = reply.is_none();
+                match reply {
+                    Some(reply) => replies.push((position, reply)),
+                    None => tag.commands.push_front((position, (first, step))),
+                }
+            }
+        }
+        replies
+    }
+
+    /// Only the read whose reply is next waits for memory. Any other returns none if its reply is too large to keep.
+    async fn read(&self, position: usize, read: Operation) -> Option<Counted> {
+        if position == self.next {
+            let mut reserved = None;
+            let reply = Box::pin(self.keys().read_one(read, self.quotas, &mut reserved)).await;
+            return Some(counted(
+                reply.unwrap_or_else(|error| error),
+                false,
+                self.quotas,
+                reserved,
+            ));
+        }
+        let reply = self.keys().one(read).await.unwrap_or_else(|error| error);
+        let bytes = reply.value_bytes();
+        if bytes <= LARGE_ANSWER_BYTES {
+            return Some((reply, None));
+        }
+        let fits = self.early_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= EARLY_BYTES_MAX;
+        let memory = fits.then(|| self.quotas.answers.try_reserve(bytes))??;
+        Some((reply, Some(memory)))
+    }
+
+    fn keys(&self) -> Keys<'_> {
+        Keys::new(&self.client.server.frontend, self.client.caller)
+    }
 }
 
 /// Counts the memory of a large reply, of which some may be `reserved` already. Without memory, the reply is an error.
@@ -93,7 +175,7 @@ pub fn counted(
     has_written: bool,
     quotas: &Quotas,
     reserved: Option<Share>,
-) -> (Reply, Option<Share>) {
+) -> Counted {
     let bytes = reply.value_bytes();
     if bytes <= LARGE_ANSWER_BYTES {
         return (reply, None);

@@ -17,7 +17,7 @@ const INPUT_BYTES: usize = 64 << 10;
 /// A client that sends nothing for this long has sent its whole pipeline.
 pub const SILENCE: Duration = Duration::from_millis(500);
 /// A multiplexing client never falls silent. It is disconnected once its replies have not been blocked for this time,
-/// unless it has sent this many bytes meanwhile, as the upload of a pipeline does.
+/// unless it seems to upload a pipeline: it has sent this many bytes meanwhile, or a piece that ends within a command.
 const SENDING_MAX: Duration = Duration::from_secs(2);
 const UPLOAD_BYTES_MIN: usize = 128 << 10;
 
@@ -89,15 +89,17 @@ impl Unexecuted {
             if is_overdue || socket.stalled_for() >= timeout || socket.is_blocking_others() {
                 return;
             }
-            let is_uploading =
-                received >= UPLOAD_BYTES_MIN && started.elapsed() < limits.body_timeout;
+            let is_within_request = self.is_within_request();
+            let is_uploading = (received >= UPLOAD_BYTES_MIN
+                || (received > 0 && is_within_request))
+                && started.elapsed() < limits.body_timeout;
             if is_uploading || socket.stalled_for() > Duration::ZERO {
                 (caught_up_at, received) = (None, 0);
             } else if !socket.has_output() {
                 let is_endless =
                     caught_up_at.get_or_insert_with(Instant::now).elapsed() >= SENDING_MAX;
                 let is_complete = !socket.has_backlog()
-                    && !self.parser.as_ref().is_some_and(Parser::is_within_request)
+                    && !is_within_request
                     && ((self.count == 0 && !expects_more) || socket.silent_for() >= SILENCE);
                 if self.count <= 1 && (is_complete || is_endless) {
                     break;
@@ -108,6 +110,10 @@ impl Unexecuted {
             self.reply(&reply, socket, server);
         }
         socket.finish(timeout).await;
+    }
+
+    fn is_within_request(&self) -> bool {
+        !self.input.is_empty() || self.parser.as_ref().is_some_and(Parser::is_within_request)
     }
 
     fn reply(&mut self, reply: &Reply, socket: &mut Socket, server: &RedisServer) {

@@ -28,6 +28,15 @@ fn the_stored_form_is_the_documented_one() {
 }
 
 #[test]
+fn deleted_fields_release_their_memory() {
+    let fields: Vec<Bytes> = (0..1000).map(|number| format!("{number}").into()).collect();
+    let mut hash = Hash::default();
+    fields.iter().for_each(|field| hash.insert(field.clone(), Bytes::new()));
+    assert_eq!(hash.delete(&fields[1..], usize::MAX), Ok(999));
+    assert!(hash.fields.capacity() < 10, "{}", hash.fields.capacity());
+}
+
+#[test]
 fn every_read_rejects_a_value_that_is_not_an_object_of_strings() {
     let invalid: [&[u8]; 6] = [
         b"[]",

@@ -1,0 +1,151 @@
+//! Waits for a connection's next request, and sizes its input buffer.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::BytesMut;
+use tokio::sync::watch;
+use tokio::task::yield_now;
+use tokio::time::timeout;
+
+use super::{Connection, End};
+use crate::frontend::accept::raised;
+use crate::frontend::auth::Caller;
+use crate::frontend::reading::{Pieces, Progress};
+use crate::redis::unexecuted::{Cause, SILENCE};
+
+/// Room that an idle connection has for the next requests.
+pub(super) const READ_BYTES_MIN: usize = 4 << 10;
+/// Room that a connection has which sends much.
+const READ_BYTES_MAX: usize = 64 << 10;
+/// What a connection may hold without having it counted.
+const UNCOUNTED_BYTES: usize = 64 << 10;
+
+impl Connection {
+    /// Sends what is to be sent, and waits until more has been received.
+    pub(super) async fn wait(&mut self, closing: &watch::Receiver<bool>) -> Result<(), End> {
+        self.shrink_input();
+        if !self.parser.is_within_request() {
+            self.held = None;
+        }
+        if !self.socket.has_backlog() {
+            self.flush().await?;
+        }
+        self.session.multi.abort_if_contended();
+        let (frontend, place) = (Arc::clone(&self.face.frontend), Arc::clone(&self.place));
+        self.parser.treat_as_stranger(matches!(self.caller(), Caller::Nobody));
+        if self.socket.has_backlog() {
+            self.take_backlog().await;
+            return Ok(());
+        }
+        let limits = frontend.limits();
+        if self.input.is_empty() && !self.parser.is_within_request() {
+            place.note_idle();
+            let is_stranger = matches!(self.caller(), Caller::Nobody);
+            let holds_memory =
+                self.room > READ_BYTES_MIN || self.session.multi.large_memory().is_some();
+            let idle_timeout = match is_stranger {
+                true => limits.head_timeout,
+                false if holds_memory => Progress::CHECK_EVERY,
+                false => Duration::MAX,
+            };
+            // The memory of large requests is not kept.
+            self.input = BytesMut::with_capacity(self.room);
+            let read = tokio::select! {
+                biased;
+                read = timeout(idle_timeout, self.socket.read(&mut self.input)) => read,
+                () = place.leave.notified() => return Err(End::Now),
+                () = raised(closing.clone()) => {
+                    let is_early = self.may_be_mid_pipeline() && self.socket.silent_for() < SILENCE;
+                    return Err(if is_early { End::Early(Cause::Shutdown) } else { End::Now });
+                }
+            };
+            place.note_busy();
+            return match read {
+                Ok(Ok(bytes @ 1..)) => {
+                    self.replies_in_a_row = 0;
+                    let room = if bytes < self.room { self.room / 2 } else { self.room * 2 };
+                    self.room = room.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+                    Ok(())
+                }
+                Err(_elapsed) if !is_stranger => {
+                    self.room = READ_BYTES_MIN;
+                    Ok(())
+                }
+                Ok(Ok(0) | Err(_)) | Err(_) => Err(End::Now),
+            };
+        }
+        if self.replies_in_a_row > 0 {
+            self.split_at = Some(Instant::now());
+        }
+        // The rest of a request has to come, at a certain rate.
+        let mut pieces = Pieces::new(limits);
+        loop {
+            self.reserve_input().await;
+            let read = self.socket.read(&mut self.input);
+            let memory = self.held.as_ref().or(self.session.multi.large_memory());
+            match pieces.next_piece(read, memory).await {
+                Some(Ok(bytes @ 1..)) => pieces.note(bytes),
+                Some(Ok(0) | Err(_)) | None => return Err(End::Now),
+            }
+            self.ahead = match self.next() {
+                Ok(None) => None,
+                next => Some(next),
+            };
+            if self.ahead.is_some() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Continues with input that was read ahead.
+    async fn take_backlog(&mut self) {
+        self.reserve_input().await;
+        if self.held.is_none() {
+            self.input.reserve(READ_BYTES_MAX / 2);
+        }
+        self.socket.take_backlog(&mut self.input);
+        // Commands such as `PING` never wait, and a backlog can hold millions.
+        yield_now().await;
+    }
+
+    /// Moves the input to a new buffer after a large request. Even an empty remainder keeps the whole old buffer alive.
+    fn shrink_input(&mut self) {
+        if self.held.is_some() {
+            self.input = BytesMut::from(&self.input[..]);
+        }
+    }
+
+    /// Grows the input buffer for the request that is being read. Without memory for that, the request is dropped.
+    async fn reserve_input(&mut self) {
+        let arrived = self.input.len();
+        let missing = self.parser.next_bytes().saturating_sub(arrived);
+        // Once a part of it is there, the rest is likely to follow.
+        let expected = if arrived >= UNCOUNTED_BYTES / 4 { missing } else { missing.min(arrived) };
+        let bytes = self.parser.held_bytes() + arrived + expected + READ_BYTES_MIN;
+        let fits = if bytes <= UNCOUNTED_BYTES {
+            self.shrink_input();
+            self.held = None;
+            true
+        } else if let Some(share) = &mut self.held {
+            share.overdraw_to(bytes)
+        } else {
+            let quotas = self.quotas();
+            let deadline = Instant::now() + self.face.frontend.limits().request_timeout;
+            self.held = match self.session.multi.large_memory().is_some() {
+                // The connection would wait for memory while it holds some.
+                true => {
+                    let mut share = quotas.bodies.empty_share();
+                    share.overdraw_to(bytes).then_some(share)
+                }
+                false => self.socket.during(pin!(quotas.bodies.reserve(bytes, deadline))).await,
+            };
+            self.held.is_some()
+        };
+        if !fits {
+            self.parser.drop_request();
+        }
+        self.input.reserve(if fits { expected + READ_BYTES_MIN } else { READ_BYTES_MIN });
+    }
+}
