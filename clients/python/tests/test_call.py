@@ -113,11 +113,11 @@ def test_a_proxy_may_have_passed_a_request_on() -> None:
         execute(Network([Answer(404, {"content-type": "text/html"})]), Put("cart", "full"))
 
 
-def test_a_node_is_told_how_long_the_client_waits() -> None:
+def test_a_node_times_out_early_enough_for_its_error_to_arrive() -> None:
     network = Network([SILENT, value(b"", 1)])
     execute(network, Get("cart"), timeout=3.0)
     told = [int(sent.request.headers["KV-Timeout-Ms"]) for sent in network.sent]
-    assert told == [1500, 1500]
+    assert told == [1350, 1350]
 
 
 def test_an_absent_key_is_an_answer() -> None:

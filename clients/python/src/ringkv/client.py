@@ -316,7 +316,7 @@ class Client:
             reverse: List in descending order. `reverse` and `before` raise `RefusedError` below feature level 14.
             limit: The maximum number of keys in total. No more keys are fetched.
             by_partition: List one partition after another instead. This is much cheaper with many partitions.
-                `after` then resumes an earlier forward scan from its last key.
+                `after` then resumes an earlier forward scan from its last key, and `reverse` excludes `before`.
             skip_partitions: Partitions to leave out, so that the scan succeeds while they are unavailable.
             timeout: Timeout of each page in seconds.
         """

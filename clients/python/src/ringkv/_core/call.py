@@ -33,6 +33,8 @@ PAUSE_SECONDS_MAX = 0.25
 # With less time left, or a fifth of the call, nothing is sent again: an answer that came too late would make "unknown"
 # of a write that surely had no effect.
 LAST_SECONDS = 0.5
+# A node's timeout ends this much before the attempt's, or a tenth of it, so that its error still arrives.
+RESPONSE_SECONDS = 0.25
 # Refusals that every node would repeat for now.
 ALIKE_ELSEWHERE = {"rate-limited", "overloaded"}
 # Refusals that are decided where a write is executed: they also speak for earlier attempts under the same name.
@@ -164,7 +166,8 @@ def call(nodes: Nodes, request: Request, timeout: float) -> Steps[Answer]:
 
 def bound(request: Request, seconds: float, timeout: float) -> Request:
     """Says how long the client waits, so that the node can tell in time what is wrong, and how long it may repeat."""
-    headers = {**request.headers, "KV-Timeout-Ms": str(max(1, int(seconds * 1000)))}
+    node_seconds = seconds - min(RESPONSE_SECONDS, seconds / 10)
+    headers = {**request.headers, "KV-Timeout-Ms": str(max(1, int(node_seconds * 1000)))}
     if request.idempotency:
         headers |= request.idempotency.headers(timeout)
     return replace(request, headers=headers)
