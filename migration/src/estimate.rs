@@ -13,9 +13,11 @@ use crate::stage::{Stage, Step};
 const MOVE_OVERHEAD_BYTES: f64 = 256.0 * 1024.0;
 /// A rate follows the last third of the time that it was measured, within these bounds.
 const MEMORY_MS: (f64, f64) = (8_000.0, 600_000.0);
-/// Verification that had to wait for the transfers then runs about as fast as they did under heavy load, and three or
-/// four times as fast under light load. This factor is within two of both.
+/// After transfers that were held back, verification runs about as fast as they did under heavy load, and three or four
+/// times as fast under light load. This factor is within two of both.
 const VERIFY_SPEEDUP: f64 = 1.8;
+/// Transfers below this rate, in bytes per millisecond, count as held back. It is twice the pacer's floor.
+const HELD_BACK_RATE: f64 = 64.0 * 1024.0 * 1024.0 / 1000.0;
 /// A throttle does not slow verification. This rate, in bytes per millisecond, is assumed until it is measured.
 const VERIFY_RATE_BESIDE_THROTTLE: f64 = 100.0 * 1024.0;
 /// Verifications finish in bursts, so a rate needs this long to settle.
@@ -55,7 +57,7 @@ struct Work {
     is_stopped: bool,
     transfer: Amount,
     verify: Amount,
-    /// The size of the moves that are being transferred. About as much is verified after the last transfer.
+    /// The size of the moves that are being transferred. At least half as much is verified after the last transfer.
     in_flight: f64,
     /// The mean size of a move.
     move_size: f64,
@@ -161,7 +163,7 @@ impl Meter {
         }
         let transfer_ms = self.transfer.time_ms(transfer.left, self.transfer.per_ms()?);
         let verified_meanwhile = self.verify_rate_now()? * transfer_ms;
-        let backlog = (verify.left - verified_meanwhile).max(in_flight);
+        let backlog = (verify.left - verified_meanwhile).max(in_flight / 2.0);
         Some(transfer_ms + backlog / self.verify_rate_alone()? + publication_ms)
     }
 
@@ -180,7 +182,8 @@ impl Meter {
     fn verify_rate_alone(&self) -> Option<f64> {
         let (transfer, verify) = (self.transfer.per_ms()?, self.verify_rate_now()?);
         let is_starved = verify < transfer / 4.0;
-        Some(if is_starved { transfer * VERIFY_SPEEDUP } else { transfer.max(verify) })
+        let faster = transfer * VERIFY_SPEEDUP;
+        Some(if is_starved { faster } else { faster.min(HELD_BACK_RATE).max(transfer).max(verify) })
     }
 }
 

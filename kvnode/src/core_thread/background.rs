@@ -302,7 +302,10 @@ impl Workshop {
             Some(bits) => {
                 let is_wanted = || !self.is_stopping() && self.is_digest_wanted(wanted);
                 let pace = |bytes: usize| {
-                    self.core.pacer().pace_thread(bytes as u64, is_wanted);
+                    match wanted.at_leisure {
+                        true => self.core.pacer().pace_thread(bytes as u64, is_wanted),
+                        false => self.core.pacer().pace_digest(bytes as u64, is_wanted),
+                    }
                     if is_wanted() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
                 };
                 match wanted.point.partition_digest(partition, generation, state, bits, pace) {

@@ -62,6 +62,8 @@ pub(super) struct Control {
     paid_at: Option<Instant>,
     /// When the last chunk of a transfer was allowed to continue.
     transfer_paid_at: Option<Instant>,
+    /// The same for a digest that a cut-over waits for.
+    digest_paid_at: Option<Instant>,
     /// Bytes that were charged since the last adjustment, and when that was.
     bytes: u64,
     adjusted_at: Option<Instant>,
@@ -101,6 +103,19 @@ impl Control {
         self.charge(if at_floor < in_turn { bytes / 2 } else { bytes }, now);
         let paid_at = at_floor.min(in_turn);
         self.transfer_paid_at = Some(paid_at);
+        paid_at.saturating_duration_since(now)
+    }
+
+    /// The same for a digest that a cut-over waits for. One thread computes digests, and would get only one turn among
+    /// many transfers. So it has half of the rate and the same floor, and verification keeps up with them.
+    pub fn charge_digest(&mut self, bytes: u64, now: Instant) -> Duration {
+        let own_rate = (self.rate.unwrap_or(START) / 2.0).max(URGENT_FLOOR);
+        let at_own_rate = after(self.digest_paid_at, bytes, own_rate, now);
+        let in_turn = self.due(bytes, now);
+        // At the floor, this leaves a quarter for the other work.
+        self.charge(if at_own_rate < in_turn { bytes / 4 } else { bytes }, now);
+        let paid_at = at_own_rate.min(in_turn);
+        self.digest_paid_at = Some(paid_at);
         paid_at.saturating_duration_since(now)
     }
 
@@ -254,6 +269,14 @@ mod tests {
         assert!(node.control.charge(1 << 30, node.now) > Duration::from_secs(10));
         assert_eq!(node.control.charge_transfer(16 << 20, node.now), Duration::from_millis(500));
         assert_eq!(node.control.charge_transfer(16 << 20, node.now), Duration::from_secs(1));
+    }
+
+    #[test]
+    fn digests_for_a_cut_over_do_not_queue_behind_transfers() {
+        let mut node = Node::used_to(2);
+        assert!(node.control.charge_transfer(1 << 30, node.now) > Duration::from_secs(10));
+        assert_eq!(node.control.charge_digest(16 << 20, node.now), Duration::from_millis(500));
+        assert_eq!(node.control.charge_digest(16 << 20, node.now), Duration::from_secs(1));
     }
 
     #[test]

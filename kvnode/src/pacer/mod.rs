@@ -98,11 +98,16 @@ impl Pacer {
 
     /// Charges bytes, and blocks the thread for as long as the work is still `wanted`.
     pub fn pace_thread(&self, bytes: u64, wanted: impl Fn() -> bool) {
-        let mut pause = self.charge(bytes);
-        while !pause.is_zero() && wanted() {
-            std::thread::sleep(pause.min(NAP_MAX));
-            pause = pause.saturating_sub(NAP_MAX);
-        }
+        block(self.charge(bytes), wanted);
+    }
+
+    /// The same for a digest that a move waits for. It is urgent before the cut-over.
+    pub fn pace_digest(&self, bytes: u64, wanted: impl Fn() -> bool) {
+        let pause = match self.0.is_moving.load(Ordering::Relaxed) {
+            true => self.control_for_work().charge_digest(bytes, Instant::now()),
+            false => self.charge(bytes),
+        };
+        block(pause, wanted);
     }
 
     /// Adjusts the rate, for ever.
@@ -143,6 +148,13 @@ impl Pacer {
 
     fn control(&self) -> MutexGuard<'_, Control> {
         self.0.control.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn block(mut pause: Duration, wanted: impl Fn() -> bool) {
+    while !pause.is_zero() && wanted() {
+        std::thread::sleep(pause.min(NAP_MAX));
+        pause = pause.saturating_sub(NAP_MAX);
     }
 }
 
