@@ -112,8 +112,8 @@ impl Control {
         let own_rate = (self.rate.unwrap_or(START) / 2.0).max(URGENT_FLOOR);
         let at_own_rate = after(self.digest_paid_at, bytes, own_rate, now);
         let in_turn = self.due(bytes, now);
-        // At the floor, this leaves a quarter for the other work.
-        self.charge(if at_own_rate < in_turn { bytes / 4 } else { bytes }, now);
+        // Transfers and reclaiming can take the whole rate without waiting. Charging more would pile up debt.
+        self.charge(if at_own_rate < in_turn { 0 } else { bytes }, now);
         let paid_at = at_own_rate.min(in_turn);
         self.digest_paid_at = Some(paid_at);
         paid_at.saturating_duration_since(now)
@@ -275,8 +275,10 @@ mod tests {
     fn digests_for_a_cut_over_do_not_queue_behind_transfers() {
         let mut node = Node::used_to(2);
         assert!(node.control.charge_transfer(1 << 30, node.now) > Duration::from_secs(10));
+        let debt = node.control.charge(0, node.now);
         assert_eq!(node.control.charge_digest(16 << 20, node.now), Duration::from_millis(500));
         assert_eq!(node.control.charge_digest(16 << 20, node.now), Duration::from_secs(1));
+        assert_eq!(node.control.charge(0, node.now), debt);
     }
 
     #[test]
