@@ -13,6 +13,7 @@ use integration_tests::wait::wait_for;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::process::Command;
+use tokio::sync::Barrier;
 use tokio::time::timeout;
 
 use crate::greedy_clients::peak_resident_bytes;
@@ -208,11 +209,21 @@ async fn a_reply_in_a_parallel_run_does_not_wait_for_the_timeouts_of_all_later_c
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_reads_of_a_parallel_run_may_exceed_the_response_buffer() -> anyhow::Result<()> {
     const KEYS: usize = 100;
+    const DELETED: usize = 34;
     let (cluster, port) = start(&["--redis-pipeline", "parallel"]).await?;
     let mut redis = Redis::connect(&port.address()).await?;
     let value = |key: usize| format!("{key:05}").repeat(100_000);
-    for key in 0..KEYS {
+    for key in 0..KEYS + DELETED {
         ensure!(redis.call(&["SET", &key.to_string(), &value(key)]).await? == "+OK");
+    }
+    // The replies of these writes fill the buffer while the reads before them are postponed.
+    let lines: Vec<_> = (0..8)
+        .map(|key| format!("GET {key}"))
+        .chain((KEYS..KEYS + DELETED).map(|key| format!("GETDEL {key}")))
+        .collect();
+    let replies = redis.pipeline(&lines.iter().map(String::as_str).collect::<Vec<_>>()).await?;
+    for (key, reply) in replies[..8].iter().enumerate() {
+        ensure!(*reply == value(key), "{key}: {reply:.100}");
     }
     // A read that is postponed must still come before the write.
     let lines: Vec<_> =
@@ -255,18 +266,24 @@ async fn a_node_that_stops_reads_a_slow_upload_to_its_end() -> anyhow::Result<()
     const PAUSE: Duration = Duration::from_millis(50);
     let (cluster, port) = start(&[]).await?;
     let command = encode(&[b"SET", b"key", &[b'v'; 200]]);
+    let started = Barrier::new(3);
     let upload = async |piece_bytes: usize| {
         let mut redis = Redis::connect(&port.address()).await?;
         let commands = PIECES * piece_bytes / command.len();
+        let bytes = command.repeat(commands + 1);
+        let mut pieces = bytes.chunks(piece_bytes);
+        redis.send_bytes(pieces.next().context("no piece")?).await?;
+        ensure!(redis.reply().await? == "+OK");
+        started.wait().await;
         let mut ticks = tokio::time::interval(PAUSE);
-        for piece in command.repeat(commands).chunks(piece_bytes) {
+        for piece in pieces {
             redis.send_bytes(piece).await?;
             ticks.tick().await;
         }
         executed_before(STOPPING, &replies(&mut redis, commands).await?)
     };
     let stop = async {
-        tokio::time::sleep(4 * PAUSE).await;
+        started.wait().await;
         cluster.node(0).terminate(STOP_DEADLINE).await
     };
     // Large pieces of whole commands, and small pieces of which every other one ends within a command.

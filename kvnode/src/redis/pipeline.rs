@@ -17,7 +17,7 @@ use super::unexecuted::Cause;
 use crate::frontend::limits::LARGE_ANSWER_BYTES;
 use crate::frontend::quotas::{Quotas, Share};
 
-/// A tag starts no further command this long into a round, so that replies never wait for several timeouts in a row.
+/// A tag starts no further command this long into a round, so that a round never lasts for several timeouts.
 const ROUND_TIME: Duration = Duration::from_millis(100);
 /// The bytes of large replies to reads that may wait for an earlier reply.
 const EARLY_BYTES_MAX: usize = 2 << 20;
@@ -71,6 +71,8 @@ struct Round<'a> {
     client: Transactions<'a>,
     quotas: &'a Quotas,
     next: usize,
+    /// Whether later replies hold memory, which they release only after the next one.
+    holds_memory: bool,
     ends_at: Instant,
     early_bytes: AtomicUsize,
 }
@@ -88,10 +90,15 @@ impl Run {
     /// Executes commands, including the one whose reply is next.
     pub async fn round(&mut self, client: Transactions<'_>, quotas: &Quotas) {
         let held = self.replies.values().filter_map(|(_, memory)| memory.as_ref());
-        let early_bytes = AtomicUsize::new(held.map(Share::count).sum());
+        let held: usize = held.map(Share::count).sum();
+        let (next, holds_memory, early_bytes) = (self.next, held > 0, AtomicUsize::new(held));
         let ends_at = Instant::now() + ROUND_TIME;
-        let round = Round { client, quotas, next: self.next, ends_at, early_bytes };
-        let replies = join_all(self.tags.iter_mut().map(|tag| round.advance(tag))).await;
+        let round = Round { client, quotas, next, holds_memory, ends_at, early_bytes };
+        // Postponed reads take a round each, which a slow tag must not prolong.
+        let resumes = |tag: &Tag| tag.is_postponed && tag.commands[0].0 == next;
+        let is_resuming = self.tags.iter().any(resumes);
+        let tags = self.tags.iter_mut().filter(|tag| !is_resuming || resumes(tag));
+        let replies = join_all(tags.map(|tag| round.advance(tag))).await;
         self.replies.extend(replies.into_iter().flatten());
         self.tags.retain(|tag| !tag.commands.is_empty());
     }
@@ -142,9 +149,9 @@ impl Round<'_> {
         replies
     }
 
-    /// Only the read whose reply is next waits for memory. Any other returns none if its reply is too large to keep.
+    /// Only the read whose reply is next may wait for memory. Any other returns none if its reply is too large to keep.
     async fn read(&self, position: usize, read: Operation) -> Option<Counted> {
-        if position == self.next {
+        if position == self.next && !self.holds_memory {
             let mut reserved = None;
             let reply = Box::pin(self.keys().read_one(read, self.quotas, &mut reserved)).await;
             return Some(counted(
@@ -156,8 +163,8 @@ impl Round<'_> {
         }
         let reply = self.keys().one(read).await.unwrap_or_else(|error| error);
         let bytes = reply.value_bytes();
-        if bytes <= LARGE_ANSWER_BYTES {
-            return Some((reply, None));
+        if position == self.next || bytes <= LARGE_ANSWER_BYTES {
+            return Some(counted(reply, false, self.quotas, None));
         }
         let fits = self.early_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= EARLY_BYTES_MAX;
         let memory = fits.then(|| self.quotas.answers.try_reserve(bytes))??;

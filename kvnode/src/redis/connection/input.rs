@@ -25,6 +25,10 @@ const UNCOUNTED_BYTES: usize = 64 << 10;
 impl Connection {
     /// Sends what is to be sent, and waits until more has been received.
     pub(super) async fn wait(&mut self, closing: &watch::Receiver<bool>) -> Result<(), End> {
+        if self.replies_in_a_row > 0 && (!self.input.is_empty() || self.parser.is_within_request())
+        {
+            self.split_at = Some(Instant::now());
+        }
         self.shrink_input();
         if !self.parser.is_within_request() {
             self.held = None;
@@ -75,9 +79,6 @@ impl Connection {
                 }
                 Ok(Ok(0) | Err(_)) | Err(_) => Err(End::Now),
             };
-        }
-        if self.replies_in_a_row > 0 {
-            self.split_at = Some(Instant::now());
         }
         // The rest of a request has to come, at a certain rate.
         let mut pieces = Pieces::new(limits);
