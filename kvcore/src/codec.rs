@@ -56,7 +56,7 @@ fn configuration() -> impl bincode::config::Config {
 /// Encodes a value.
 #[must_use]
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    encode_from(Level::FIRST, value, BYTES_EXPECTED)
+    encode_from(Level::INITIAL, value, BYTES_EXPECTED)
 }
 
 /// Room for most of what is stored with every write.

@@ -1,25 +1,8 @@
-//! Feature levels: what every node of a cluster understands.
+//! Feature levels: the commands, messages and stored fields that every node of a cluster can read.
 //!
-//! A release may bring commands, messages and stored fields that older ones cannot read. Each belongs to a level,
-//! and none is written before the cluster has reached it. Until then nodes are upgraded one by one, and may go back.
-//! The level in force is part of the cluster state; an operator raises it once every node supports the next.
+//! A node uses a feature only after the cluster has reached the feature's level. Until then, nodes can be upgraded and downgraded one at a time. The current level is part of the cluster state, and an operator raises it once every node supports the next.
 //!
-//! | level | since then |
-//! |---|---|
-//! | 1 | the first release |
-//! | 2 | the level itself is part of the cluster state |
-//! | 3 | keys expire, writes can be repeated, counted and made together, and all copies are compared regularly |
-//! | 4 | keys can be watched, clients have tokens, followers serve reads, and several plans may move a partition at once |
-//! | 5 | backups can be restored, a cluster can be made read-only and mirrored, and nodes tell each other what they served |
-//! | 6 | a partition that loses its majority while two plans move it can be recovered, and its nodes are waited for |
-//! | 7 | large values are kept in blob files, nodes report their write pressure, and operators can start compactions |
-//! | 8 | nodes admit one incarnation of each peer, followers compare logs with their leader, and recoveries have IDs |
-//! | 9 | the election timeout can be set, nodes relay connections, partitions have clock offsets, and nodes can change zones |
-//! | 10 | snapshots are streamed without being measured first, and idle partitions sleep |
-//! | 11 | leaders run Redis transactions and scripts, batches can check keys, and Redis databases can be enabled |
-//! | 12 | an idempotency key is the same with and without quotes |
-//! | 13 | nodes report their number of shards, and partitions sleep on all shards |
-//! | 14 | nodes under disk pressure ask leaders to truncate logs, membership commands are applied once, events are dated, rollbacks reuse gates, and scans have a direction and an upper bound |
+//! Each feature has a constant, so several constants can be equal. Compare a level with the constant of the feature that you need, and add a constant for a new feature.
 
 use std::fmt;
 
@@ -31,59 +14,132 @@ use thiserror::Error;
 #[serde(into = "u8", try_from = "u8")]
 pub struct Level(u8);
 
-/// A level that this program does not support.
+/// A level that this binary does not support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error(
     "feature level {number} is not supported: this version supports levels up to {}",
     Level::NEWEST
 )]
 pub struct UnsupportedLevel {
-    /// Its number.
     number: u8,
 }
 
 impl Level {
-    /// What the first release understands.
-    pub const FIRST: Self = Self(1);
-    /// The level since which a cluster knows its level.
-    pub const SECOND: Self = Self(2);
-    /// The level since which keys expire, writes can be repeated, counted and made together, and the copies of all
-    /// partitions are compared regularly.
-    pub const THIRD: Self = Self(3);
-    /// The level since which keys can be watched, followers serve linearizable reads, and it is known who votes in a
-    /// partition that several plans move at once.
-    pub const FOURTH: Self = Self(4);
-    /// The level since which backups can be restored, a cluster can be made read-only, values can expire at a given time, and
-    /// watchers can hear of changes of that.
-    pub const FIFTH: Self = Self(5);
-    /// The level since which group 0 reckons with all voters that a partition may have while they are swapped.
-    pub const SIXTH: Self = Self(6);
-    /// The level since which large values are kept in blob files, nodes report their write pressure, and operators can
-    /// start compactions.
-    pub const SEVENTH: Self = Self(7);
-    /// The level since which nodes admit one incarnation of each peer, followers compare logs with their leader, and
-    /// recoveries have IDs.
-    pub const EIGHTH: Self = Self(8);
-    /// The level since which the election timeout can be set, nodes relay connections, partitions have clock offsets,
-    /// and nodes can change zones.
-    pub const NINTH: Self = Self(9);
-    /// The level since which snapshots are streamed without being measured first, and idle partitions sleep.
-    pub const TENTH: Self = Self(10);
-    /// The level since which leaders run Redis transactions and scripts, batches can check keys, and Redis databases
-    /// can be enabled.
-    pub const ELEVENTH: Self = Self(11);
-    /// The level since which an idempotency key is the same with and without quotes.
-    pub const TWELFTH: Self = Self(12);
-    /// The level since which nodes report their number of shards, and partitions sleep on all shards.
-    pub const THIRTEENTH: Self = Self(13);
-    /// The level since which nodes under disk pressure ask leaders to truncate logs, membership commands are applied
-    /// once, nodes report how fresh their events are, a rollback can reuse its plan's checksum gate, and scans have a
-    /// direction and an upper bound.
+    /// The first release.
+    pub const INITIAL: Self = Self(1);
+
+    /// Lost nodes are evicted and repaired, lost majorities are recovered, and nodes have maintenance windows.
+    pub const REPAIRS: Self = Self(2);
+    /// Entries carry the median of their voters' clocks.
+    pub const CLUSTER_CLOCK: Self = Self(2);
+    /// Heartbeats report free disk space, and leaders admit writes by it.
+    pub const DISK_REPORTS: Self = Self(2);
+    /// Reports have each replica's progress, and slow writes have their timings.
+    pub const DETAILED_REPORTS: Self = Self(2);
+
+    /// Expiry, idempotency keys, counters and atomic batches.
+    pub const TTL_AND_BATCHES: Self = Self(3);
+    /// The replicas of all partitions are compared regularly.
+    pub const SCRUBS: Self = Self(3);
+    /// Views are stored and sent as changes.
+    pub const VIEW_DELTAS: Self = Self(3);
+    /// The heartbeats of idle groups share one message for each node.
+    pub const BATCHED_HEARTBEATS: Self = Self(3);
+
+    /// Watches, access tokens and rate limits.
+    pub const WATCHES_AND_TOKENS: Self = Self(4);
+    /// Keys can be listed.
+    pub const SCANS: Self = Self(4);
+    /// Nodes serve the Redis protocol.
+    pub const REDIS_PROTOCOL: Self = Self(4);
+    /// Followers serve linearizable reads, and a node can be asked whether it leads.
+    pub const FOLLOWER_READS: Self = Self(4);
+    /// Nodes report their hottest keys.
+    pub const HOT_KEY_REPORTS: Self = Self(4);
+    /// One command can hold several writes to a key, and an atomic batch has its own idempotency record.
+    pub const WRITE_SERIES: Self = Self(4);
+    /// Group 0 tracks the voters of a partition that several plans move.
+    pub const OVERLAPPING_PLANS: Self = Self(4);
+    /// Group 0 stops waiting for evicted nodes, drops a removed node's maintenance window, and records the address of a node whose registration it rejects.
+    pub const STRICT_MEMBERSHIP: Self = Self(4);
+    /// A scrub request counts even if the clocks were ahead at the previous one.
+    pub const MONOTONIC_SCRUB_REQUESTS: Self = Self(4);
+
+    /// Restores, mirrors and read-only mode.
+    pub const BACKUPS_AND_MIRRORS: Self = Self(5);
+    /// A value can expire at a given time.
+    pub const ABSOLUTE_EXPIRY: Self = Self(5);
+    /// Watchers can receive changes of expiry.
+    pub const TOUCH_EVENTS: Self = Self(5);
+    /// Nodes report the requests that they have served.
+    pub const TRAFFIC_REPORTS: Self = Self(5);
+
+    /// A partition that loses its majority while two plans move it can be recovered.
+    pub const OVERLAPPING_PLAN_RECOVERY: Self = Self(6);
+    /// The data directory records how much of RocksDB's log and manifest was synced.
+    pub const SYNC_MARKS: Self = Self(6);
+
+    /// Nodes report their write pressure, and leaders throttle by it.
+    pub const FLOW_CONTROL: Self = Self(7);
+    /// Large values are stored in blob files.
+    pub const BLOB_FILES: Self = Self(7);
+    /// Operators can start compactions.
+    pub const MANUAL_COMPACTION: Self = Self(7);
+
+    /// Nodes admit one incarnation of each peer, and fence the others.
+    pub const FENCING: Self = Self(8);
+    /// Followers compare logs with their leader, and watchers detect a changed history.
+    pub const LOG_COMPARISON: Self = Self(8);
+    /// Recoveries have IDs and can restart partitions empty, and group 0 overtakes views that a restore has lost.
+    pub const RECOVERY_HISTORY: Self = Self(8);
+
+    /// Nodes relay connections around broken links.
+    pub const RELAYS: Self = Self(9);
+    /// The election timeout is a cluster setting.
+    pub const CONFIGURABLE_ELECTION_TIMEOUT: Self = Self(9);
+    /// Partitions keep an offset from the wall clock.
+    pub const CLOCK_OFFSETS: Self = Self(9);
+    /// Nodes can change zones.
+    pub const REZONING: Self = Self(9);
+    /// An unpublished plan does not wait for nodes that are down.
+    pub const STALLED_PLAN_DETECTION: Self = Self(9);
+    /// Nodes report on their disks, links and clocks.
+    pub const NODE_STATS: Self = Self(9);
+
+    /// Idle partitions sleep, and large clusters send fewer heartbeats.
+    pub const SLEEPING_PARTITIONS: Self = Self(10);
+    /// Snapshots are streamed without being measured first, and transfers are paced.
+    pub const STREAMED_SNAPSHOTS: Self = Self(10);
+
+    /// Leaders run Redis transactions and scripts, and batches can check keys.
+    pub const REDIS_TRANSACTIONS: Self = Self(11);
+    /// Redis databases can be enabled.
+    pub const REDIS_DATABASES: Self = Self(11);
+
+    /// An idempotency key is the same with and without quotes.
+    pub const UNQUOTED_IDEMPOTENCY_KEYS: Self = Self(12);
+
+    /// Nodes report their number of shards, and partitions sleep on all shards.
+    pub const SHARDS: Self = Self(13);
+
+    /// Nodes under disk pressure ask leaders to truncate logs, and nodes report the live size of their replicas.
     pub const FAILURE_ISOLATION: Self = Self(14);
-    /// The newest level that this program supports. It supports all earlier ones, too.
+    /// Membership commands have IDs, and are applied once.
+    pub const IDEMPOTENT_COMMANDS: Self = Self(14);
+    /// Nodes report how fresh their events are.
+    pub const WATCH_FRESHNESS: Self = Self(14);
+    /// A rollback can reuse its plan's checksum gate.
+    pub const GATE_REUSE: Self = Self(14);
+    /// Scans have a direction and an upper bound.
+    pub const RANGE_SCANS: Self = Self(14);
+    /// Redis commands on several keys of one tag are atomic.
+    pub const MULTI_KEY_COMMANDS: Self = Self(14);
+    /// An operator's acceptance of a recovery names the replicas that it discards.
+    pub const ACCEPTED_LOSSES: Self = Self(14);
+
+    /// The newest level that this binary supports. It supports all earlier ones, too.
     pub const NEWEST: Self = Self::FAILURE_ISOLATION;
 
-    /// Its number.
     #[must_use]
     pub const fn get(self) -> u8 {
         self.0
@@ -94,7 +150,7 @@ impl TryFrom<u8> for Level {
     type Error = UnsupportedLevel;
 
     fn try_from(number: u8) -> Result<Self, UnsupportedLevel> {
-        match (Self::FIRST.0..=Self::NEWEST.0).contains(&number) {
+        match (Self::INITIAL.0..=Self::NEWEST.0).contains(&number) {
             true => Ok(Self(number)),
             false => Err(UnsupportedLevel { number }),
         }
@@ -107,10 +163,10 @@ impl From<Level> for u8 {
     }
 }
 
-/// A state that says nothing of its level has the first one.
+/// A cluster state without a level is at the initial level.
 impl Default for Level {
     fn default() -> Self {
-        Self::FIRST
+        Self::INITIAL
     }
 }
 

@@ -209,7 +209,7 @@ impl RaftReport {
         let nodes = |replicas: &[ReplicaId]| {
             replicas.iter().filter_map(|replica| configuration.node_of(*replica)).collect()
         };
-        let known = |value: u64| if level >= Level::SECOND { value } else { 0 };
+        let known = |value: u64| if level >= Level::DETAILED_REPORTS { value } else { 0 };
         Self {
             part: summary.role.into(),
             leader: summary.leader,
@@ -224,7 +224,7 @@ impl RaftReport {
             last_term: known(summary.last_term.get()),
             replica: known(summary.replica.get()),
             compared_ms: summary.compared.at_ms,
-            difference: summary.difference.clone().filter(|_| level >= Level::THIRD),
+            difference: summary.difference.clone().filter(|_| level >= Level::SCRUBS),
             read_only_until_ms: summary.state.offset.to_wall(summary.state.read_only_until_ms),
             is_set_aside: summary.is_set_aside,
             clock_offset: summary.state.offset,

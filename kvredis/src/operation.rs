@@ -77,7 +77,9 @@ impl Ends {
         match self {
             Self::Never => Lifetime::Unlimited,
             Self::Kept => Lifetime::Kept,
-            Self::Exactly(at) if context.level >= Level::FIFTH && unsigned(at) > context.now_ms => {
+            Self::Exactly(at)
+                if context.level >= Level::ABSOLUTE_EXPIRY && unsigned(at) > context.now_ms =>
+            {
                 Lifetime::Until(unsigned(at))
             }
             Self::At(at) | Self::Exactly(at) => {

@@ -59,7 +59,7 @@ impl Part {
 /// cluster's `level` is too low. Each of its keys is a part then.
 #[must_use]
 pub fn split(operations: &[Operation], level: Level) -> Vec<Part> {
-    let keys_max = if level >= Level::FAILURE_ISOLATION { Limits::BATCH_MAX } else { 1 };
+    let keys_max = if level >= Level::MULTI_KEY_COMMANDS { Limits::BATCH_MAX } else { 1 };
     let one = |positions: Vec<usize>| Part {
         request: PartRequest::One(operations[positions[0]].clone()),
         positions: vec![positions],
@@ -157,7 +157,7 @@ mod tests {
         let most = keys(Limits::BATCH_MAX);
         assert_eq!(parts(&format!("{most} {most}"), Level::NEWEST), 1);
         assert_eq!(parts(&keys(Limits::BATCH_MAX + 1), Level::NEWEST), Limits::BATCH_MAX + 1);
-        assert_eq!(parts(&keys(3), Level::THIRTEENTH), 3);
+        assert_eq!(parts(&keys(3), Level::SHARDS), 3);
         let too_long = format!("{{t}}{}", "x".repeat(Limits::KEY_BYTES_MAX));
         assert_eq!(parts(&format!("{} {too_long}", keys(3)), Level::NEWEST), 2);
     }

@@ -52,7 +52,7 @@ pub(super) struct BlobFile {
 impl Blobs {
     /// Of a store that was opened at this feature level.
     pub fn new(level: Level) -> Self {
-        let are_enabled = AtomicBool::new(level >= Level::SEVENTH);
+        let are_enabled = AtomicBool::new(level >= Level::BLOB_FILES);
         Self { are_enabled, total: AtomicU64::new(0), garbage: AtomicU64::new(0) }
     }
 }
@@ -68,7 +68,7 @@ impl Database {
     pub(super) fn follow_level(&self) {
         let blobs = &self.inner.blobs;
         if blobs.are_enabled.load(Ordering::Relaxed)
-            || self.inner.directory.level() < Level::SEVENTH
+            || self.inner.directory.level() < Level::BLOB_FILES
         {
             return;
         }

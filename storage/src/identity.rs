@@ -191,7 +191,7 @@ impl Directory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 refuse_foreign_files(path)?;
                 begin(path).map_err(io("marking data directory"))?;
-                (true, Level::FIRST)
+                (true, Level::INITIAL)
             }
             Err(source) => return Err(io("reading the marker file of data directory")(source)),
         };
@@ -202,7 +202,8 @@ impl Directory {
 
     /// Marks a fresh directory as a node's, once the store and the identity are in it.
     pub(super) fn finish(&self) -> Result<(), OpenError> {
-        let marked = sync_directory(&self.path).and_then(|()| write_mark(&self.path, Level::FIRST));
+        let marked =
+            sync_directory(&self.path).and_then(|()| write_mark(&self.path, Level::INITIAL));
         marked.map_err(|source| OpenError::Io {
             what: "marking data directory",
             path: self.path.clone(),

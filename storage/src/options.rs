@@ -205,7 +205,7 @@ fn data(cache: &Cache, memtables: MemtableShare, level: Level) -> Result<Options
     options.add_compact_on_deletion_collector_factory(512, 256, 0.5);
     // Blob garbage collection stays off: RocksDB would move the oldest blobs in every compaction, whether
     // their files hold garbage or not. `compaction` runs it when they do.
-    options.set_enable_blob_files(level >= Level::SEVENTH);
+    options.set_enable_blob_files(level >= Level::BLOB_FILES);
     options.set_min_blob_size(BLOB_BYTES_MIN);
     options.set_blob_file_size(2 * FILE_BYTES);
     options.set_blob_compression_type(DBCompressionType::Lz4);

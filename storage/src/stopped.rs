@@ -89,7 +89,7 @@ impl StoppedStore {
         let level = match identity::level_of(path, &format) {
             Err(OpenError::Foreign { .. }) => {
                 losses.push(format!("{FORMAT_FILE} is missing or damaged"));
-                Level::FIRST
+                Level::INITIAL
             }
             level => level?,
         };
@@ -102,7 +102,7 @@ impl StoppedStore {
         }
         // Earlier versions wrote no marks.
         for name in [synced::WAL, synced::MANIFEST] {
-            if level >= Level::SIXTH && synced::mark(path, name).is_none() {
+            if level >= Level::SYNC_MARKS && synced::mark(path, name).is_none() {
                 losses.push(format!(
                     "{name} is missing or damaged, so a truncated log would go unnoticed"
                 ));
@@ -393,7 +393,7 @@ fn open_engine(shadow: &Path, strictness: Strictness) -> Result<DB, rocksdb::Err
         options.set_track_and_verify_wals_in_manifest(false);
         options.set_paranoid_checks(false);
     }
-    DB::open_cf_descriptors(&options, shadow, options::families(&settings, false, Level::FIRST)?)
+    DB::open_cf_descriptors(&options, shadow, options::families(&settings, false, Level::INITIAL)?)
 }
 
 /// Replaces the path of a shadow in a message by that of the store.

@@ -107,7 +107,7 @@ impl StoreHandle {
             }
             WriteOp::Progress { group, progress } => {
                 self.value.clear();
-                codec::append(&mut self.value, Level::FIRST, progress);
+                codec::append(&mut self.value, Level::INITIAL, progress);
                 batch.put_cf(meta, keys::progress(*group), &self.value);
             }
             &WriteOp::Tombstone { group, replica } => {
@@ -136,7 +136,7 @@ impl StoreHandle {
             }
             WriteOp::Cluster { state } => {
                 batch.put_cf(meta, keys::CLUSTER, codec::encode(&**state));
-                if state.level >= Level::THIRD {
+                if state.level >= Level::VIEW_DELTAS {
                     let range = keys::cluster_changes();
                     batch.delete_range_cf(meta, range.from, range.to);
                 }

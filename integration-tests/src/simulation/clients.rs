@@ -164,7 +164,7 @@ impl World {
         let reads_only = self.clients[client].habit == Habit::Reader;
         let is_journal = self.keys[key].is_journal;
         let lifetime = match self.rng.index(8) {
-            _ if self.usable_level() < Level::THIRD => Lifetime::Unlimited,
+            _ if self.usable_level() < Level::TTL_AND_BATCHES => Lifetime::Unlimited,
             0 => Lifetime::Kept,
             1..4 => Lifetime::Millis(self.rng.within(&LIFETIME_MS)),
             _ => Lifetime::Unlimited,
@@ -174,7 +174,7 @@ impl World {
             _ if reads_only => Wish::Read,
             _ if is_journal => Wish::Enter { is_doomed: self.rng.chance(200) },
             9..17 => Wish::Put(condition),
-            17 if self.usable_level() >= Level::THIRD => Wish::Touch,
+            17 if self.usable_level() >= Level::TTL_AND_BATCHES => Wish::Touch,
             _ => Wish::Delete(condition),
         };
         let named = match wish {
@@ -283,7 +283,7 @@ impl World {
         let once = self.name_of(node, attempt)?;
         let write = Write { key, action, condition, once: named.then_some(once) };
         let view = self.nodes[node].process.as_ref()?.core.view()?;
-        if view.level < Level::FOURTH || attempt.request.is_multiple_of(2) {
+        if view.level < Level::WATCHES_AND_TOKENS || attempt.request.is_multiple_of(2) {
             return Some(Command::Write(write));
         }
         let (action, condition) = (Action::Delete, Condition::Version(Version(u64::MAX)));
@@ -294,7 +294,7 @@ impl World {
     /// What makes a request recognisable; none where older nodes could not read it.
     fn name_of(&self, node: usize, attempt: Attempt) -> Option<Once> {
         let process = self.nodes[node].process.as_ref()?;
-        process.core.view().filter(|view| view.level >= Level::THIRD)?;
+        process.core.view().filter(|view| view.level >= Level::TTL_AND_BATCHES)?;
         let taken_ms = process.clock.unix_ms(self.nodes[node].clock.local(self.now));
         let name = format!("r{}", attempt.request);
         Some(Once { name, place: 0, taken_ms, window_ms: WINDOW_MS })

@@ -61,7 +61,7 @@ impl World {
     fn followed(&self, number: usize, attempt: Attempt) -> Option<usize> {
         let group = GroupId::of_partition(self.keys[self.requests[attempt.request].key].partition);
         let process = self.nodes[number].process.as_ref()?;
-        process.core.view().filter(|view| view.level >= Level::FOURTH)?;
+        process.core.view().filter(|view| view.level >= Level::WATCHES_AND_TOKENS)?;
         let summary = self.summary(number, group).filter(|it| it.role != Role::Leader)?;
         let leader = summary.leader?;
         self.nodes.iter().position(|node| node.id == leader).filter(|leader| *leader != number)

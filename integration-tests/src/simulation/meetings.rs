@@ -110,8 +110,9 @@ impl World {
         if self.nodes[dialler].id == self.nodes[acceptor].id {
             return Ok(false);
         }
-        let level = |number| self.view_of(number).map_or(Level::FIRST, |view| view.level);
-        if self.have_met(dialler, acceptor) || level(dialler).max(level(acceptor)) < Level::EIGHTH {
+        let level = |number| self.view_of(number).map_or(Level::INITIAL, |view| view.level);
+        if self.have_met(dialler, acceptor) || level(dialler).max(level(acceptor)) < Level::FENCING
+        {
             return Ok(true);
         }
         let (ours, theirs) =

@@ -65,21 +65,21 @@ impl World {
         if self.rng.chance(50) {
             self.finish_upgrade(leader, &view);
         }
-        if view.level >= Level::SECOND && self.rng.chance(100) {
+        if view.level >= Level::REPAIRS && self.rng.chance(100) {
             self.toggle_maintenance(leader, &view);
         }
-        if view.level >= Level::SECOND && view.settings.repair_after_ms.is_none() {
+        if view.level >= Level::REPAIRS && view.settings.repair_after_ms.is_none() {
             let repair_after_ms = Some(self.rng.within(&(1..3000)));
             let change = SettingsChange { repair_after_ms, ..SettingsChange::default() };
             self.order(leader, ClusterCommand::Configure(change));
         }
-        if view.level >= Level::THIRD && self.rng.chance(100) {
+        if view.level >= Level::TTL_AND_BATCHES && self.rng.chance(100) {
             self.order(leader, ClusterCommand::Scrub { at_ms: 0 });
         }
-        if view.level >= Level::FOURTH && self.rng.chance(300) {
+        if view.level >= Level::WATCHES_AND_TOKENS && self.rng.chance(300) {
             self.watch();
         }
-        if view.level >= Level::FIFTH && self.rng.chance(200) {
+        if view.level >= Level::BACKUPS_AND_MIRRORS && self.rng.chance(200) {
             self.stop_writes();
         }
     }
@@ -285,7 +285,7 @@ impl World {
                 self.counters.living_nodes_removed += 1;
                 member.map(Change::Remove)
             }
-            18 if view.level >= Level::NINTH => {
+            18 if view.level >= Level::RELAYS => {
                 let zone = self.rng.pick(view.ring.nodes())?.zone.clone();
                 member.map(|node| Change::Rezone { node, zone })
             }
@@ -330,7 +330,7 @@ impl World {
                 Some(new) => Change::ReplaceLost { old: id, new: spec(view, new) },
                 None => Change::Remove(id),
             };
-            if view.level >= Level::SECOND && !self.clearing && self.rng.chance(500) {
+            if view.level >= Level::REPAIRS && !self.clearing && self.rng.chance(500) {
                 // It is left to the cluster.
                 return;
             }
@@ -398,7 +398,7 @@ impl World {
             copy_bytes_per_second: Some(THROTTLES[throttle.min(THROTTLES.len() - 1)]),
             moves_per_node: Some(u32::try_from(1 + self.rng.index(4)).unwrap_or(1)),
             grace_ms: Some(self.rng.within(&(0..4000))),
-            election_timeout_ms: (view.level >= Level::NINTH)
+            election_timeout_ms: (view.level >= Level::RELAYS)
                 .then(|| *self.rng.pick(&TIMEOUTS_MS).unwrap_or(&0)),
             ..SettingsChange::default()
         };

@@ -13,7 +13,8 @@ use super::report::Violation;
 use super::world::World;
 
 /// The newest feature level of each release.
-pub const RELEASED_LEVELS: [Level; 3] = [Level::FIRST, Level::SIXTH, Level::THIRTEENTH];
+pub const RELEASED_LEVELS: [Level; 3] =
+    [Level::INITIAL, Level::OVERLAPPING_PLAN_RECOVERY, Level::SHARDS];
 
 /// The level at which a seed's cluster starts. Every other run of a profile is an upgrade, from each release in turn.
 pub(super) fn initial_level(seed: u64) -> Level {
@@ -67,10 +68,10 @@ fn level_of(message: &PeerMessage) -> u8 {
         PeerMessage::ViewRequest { known } => of(known),
         PeerMessage::ViewChanges { .. }
         | PeerMessage::GroupHeartbeats { .. }
-        | PeerMessage::GroupHeartbeatAnswers { .. } => Level::THIRD.get(),
-        PeerMessage::OutlineRequest { .. } | PeerMessage::Outline { .. } => Level::EIGHTH.get(),
-        PeerMessage::SleepHeartbeat(beat) => of(beat).max(Level::TENTH.get()),
-        PeerMessage::SleepResponse(response) => of(response).max(Level::TENTH.get()),
+        | PeerMessage::GroupHeartbeatAnswers { .. } => Level::TTL_AND_BATCHES.get(),
+        PeerMessage::OutlineRequest { .. } | PeerMessage::Outline { .. } => Level::FENCING.get(),
+        PeerMessage::SleepHeartbeat(beat) => of(beat).max(Level::SLEEPING_PARTITIONS.get()),
+        PeerMessage::SleepResponse(response) => of(response).max(Level::SLEEPING_PARTITIONS.get()),
         PeerMessage::SnapshotFailed { group, replica, reason } => of(&(group, replica, reason)),
         PeerMessage::SnapshotTaking { group, replica, progress } => of(&(group, replica, progress)),
         PeerMessage::Report(reports) => of(reports),
@@ -94,7 +95,7 @@ fn level_of_raft(message: &Message) -> u8 {
 
 fn level_of_entry(entry: &Entry) -> u8 {
     match entry.get_entry_type() {
-        EntryType::EntryNormal if !entry.context.is_empty() => Level::EIGHTH.get(),
+        EntryType::EntryNormal if !entry.context.is_empty() => Level::FENCING.get(),
         EntryType::EntryNormal => first_byte(&entry.data),
         EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
             let mut change = ConfChangeV2::default();

@@ -75,8 +75,8 @@ impl World {
         let Some(leader) = self.leader(group) else { return };
         let process = self.nodes[leader].process.as_ref();
         let level = process.and_then(|process| process.core.view()).map(|view| view.level);
-        if let Some(level) = level.filter(|level| *level >= Level::FOURTH) {
-            let with_touches = level >= Level::FIFTH;
+        if let Some(level) = level.filter(|level| *level >= Level::WATCHES_AND_TOKENS) {
+            let with_touches = level >= Level::BACKUPS_AND_MIRRORS;
             let command = Command::KeepEvents { millis: KEPT_FOR / MILLIS, with_touches };
             let by = Asker::Watcher(watcher);
             self.ask(leader, group, by, |reply| Event::Write { partition, command, reply });

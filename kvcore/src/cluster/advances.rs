@@ -59,7 +59,7 @@ pub fn stuck_moves<'a>(
     stuck: &BTreeMap<PartitionId, Vec<Member>>,
     reports: impl Fn(PartitionId) -> Option<&'a Observed>,
 ) -> Vec<NextAdvance> {
-    if stuck.is_empty() || state.level < Level::SECOND {
+    if stuck.is_empty() || state.level < Level::REPAIRS {
         return Vec::new();
     }
     let is_news = |moved: &Move| {

@@ -130,7 +130,7 @@ fn change_plans(
         ClusterCommand::Scrub { at_ms } => {
             let last = state.scrub_ordered_ms;
             // A new order is one also where the clocks were wrong at the last.
-            let is_new = u64::from(state.level >= Level::FOURTH);
+            let is_new = u64::from(state.level >= Level::MONOTONIC_SCRUB_REQUESTS);
             state.scrub_ordered_ms = at_ms.max(last.saturating_add(is_new));
             Ok(ClusterOutcome::Done)
         }
@@ -209,7 +209,7 @@ fn register(state: &mut ClusterState, registration: Registration) -> ClusterOutc
     let admitted =
         keep_zone(state, &registration).and_then(|()| names::claim(state, &registration));
     if let Err(refusal) = admitted {
-        if state.level >= Level::FOURTH {
+        if state.level >= Level::STRICT_MEMBERSHIP {
             follow(state, &registration);
         }
         return ClusterOutcome::Refused(refusal);

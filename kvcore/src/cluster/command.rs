@@ -202,20 +202,20 @@ impl ClusterCommand {
     pub fn since(&self) -> Level {
         match self {
             Self::SetMaintenance { .. } | Self::ChooseGroup0 { .. } | Self::Recover { .. } => {
-                Level::SECOND
+                Level::REPAIRS
             }
-            Self::Scrub { .. } => Level::THIRD,
+            Self::Scrub { .. } => Level::SCRUBS,
             Self::SetRateLimit { .. }
             | Self::SetUpAccess { .. }
             | Self::CreateAccessToken { .. }
-            | Self::RevokeAccessToken(_) => Level::FOURTH,
-            Self::RecoverPartitions(_) | Self::Overtake | Self::KeepLaterRing(_) => Level::EIGHTH,
-            Self::Stage(Change::Rezone { .. }) => Level::NINTH,
-            Self::StageAll(changes) if has_rezone(changes) => Level::NINTH,
-            Self::Apply(proposal) if has_rezone(&proposal.changes) => Level::NINTH,
-            Self::Apply(proposal) if proposal.kind == PlanKind::Repair => Level::SECOND,
+            | Self::RevokeAccessToken(_) => Level::WATCHES_AND_TOKENS,
+            Self::RecoverPartitions(_) | Self::Overtake | Self::KeepLaterRing(_) => Level::RECOVERY_HISTORY,
+            Self::Stage(Change::Rezone { .. }) => Level::REZONING,
+            Self::StageAll(changes) if has_rezone(changes) => Level::REZONING,
+            Self::Apply(proposal) if has_rezone(&proposal.changes) => Level::REZONING,
+            Self::Apply(proposal) if proposal.kind == PlanKind::Repair => Level::REPAIRS,
             Self::Configure(change) => change.since(),
-            Self::Once(once) => once.command.since().max(Level::FAILURE_ISOLATION),
+            Self::Once(once) => once.command.since().max(Level::IDEMPOTENT_COMMANDS),
             Self::Register(_)
             | Self::SetHealth(_)
             | Self::Truncate { .. }
@@ -232,7 +232,7 @@ impl ClusterCommand {
             | Self::RetireGroup0 { .. }
             | Self::StageAll(_)
             // Whoever proposes it has asked every node.
-            | Self::RaiseLevel { .. } => Level::FIRST,
+            | Self::RaiseLevel { .. } => Level::INITIAL,
         }
     }
 }

@@ -93,7 +93,7 @@ pub fn found(founding: &Founding) -> Result<ClusterState, FoundingError> {
     let ring = RingSnapshot::publish(parts, None)?;
 
     let mut settings = ClusterSettings::new(founding.policy, founding.vnodes_per_node);
-    if founding.level >= Level::TENTH {
+    if founding.level >= Level::STREAMED_SNAPSHOTS {
         settings.copy = super::CopyLimits::PACED;
     }
     let mut next_replica = 1;

@@ -29,7 +29,7 @@ impl ClusterState {
 
     /// Who votes in a partition until these moves have swapped its voters.
     fn voters_until(&self, partition: PartitionId, mut swaps: Vec<&Move>) -> Vec<Member> {
-        if self.level >= Level::FOURTH {
+        if self.level >= Level::OVERLAPPING_PLANS {
             // What was planned last is undone first. Earlier versions began with the first.
             swaps.reverse();
         }
@@ -74,12 +74,12 @@ impl ClusterState {
             self.voters_until(partition, swaps[first..].iter().map(|(_, moved)| *moved).collect())
         };
         let mut possible = vec![before(0)];
-        if self.level >= Level::SIXTH {
+        if self.level >= Level::OVERLAPPING_PLAN_RECOVERY {
             // A repair may be published while the plan before it swaps: the voters may be that plan's owners, too.
             let begins_plan = |first: &usize| swaps[*first].0 != swaps[first - 1].0;
             possible.extend((1..swaps.len()).filter(begins_plan).map(before));
         }
-        if self.level >= Level::FOURTH {
+        if self.level >= Level::OVERLAPPING_PLANS {
             possible.push(self.replicas_of(partition).to_vec());
         }
         if possible.iter().all(|voters| self.is_majority_up(voters)) {
@@ -97,11 +97,11 @@ impl ClusterState {
     /// The nodes whose return would help partitions that have lost their majority. Earlier versions wait for nobody.
     #[must_use]
     pub fn waited_for(&self) -> BTreeSet<NodeId> {
-        if self.level < Level::SECOND {
+        if self.level < Level::REPAIRS {
             return BTreeSet::new();
         }
         let mut voters: Vec<Member> = self.without_majority().into_values().flatten().collect();
-        if self.level >= Level::SIXTH {
+        if self.level >= Level::OVERLAPPING_PLAN_RECOVERY {
             // A swap may have begun, or be over, without being on record.
             let mut swaps: BTreeMap<PartitionId, Swaps<'_>> = BTreeMap::new();
             for (plan, moved) in self.swaps() {

@@ -161,7 +161,7 @@ mod tests {
         let mut state = before.clone();
         let command = ClusterCommand::SetMaintenance { node: NodeId::from_u128(9), on: true };
         let rejected = once(&state, 1, command);
-        assert_eq!(rejected.since(), Level::FAILURE_ISOLATION);
+        assert_eq!(rejected.since(), Level::IDEMPOTENT_COMMANDS);
         assert!(matches!(give(&mut state, &rejected), ClusterOutcome::Refused(_)));
         let commands = codec::encode(&vec![rejected]).into();
         let change = ViewChange { from: before.revision, to: state.revision, commands };

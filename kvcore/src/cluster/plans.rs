@@ -237,7 +237,7 @@ fn returning(state: &ClusterState, partition: PartitionId, node: NodeId) -> Opti
         moved.lose.filter(|_| matches!(moved.stage.step(), Some(Step::Swapping | Step::Serving)))
     };
     let leads_alone = |member: &Member| {
-        state.level >= Level::FOURTH
+        state.level >= Level::OVERLAPPING_PLANS
             && state.replicas_of(partition).is_empty()
             && state.survivor(partition).is_some_and(|(survivor, _)| survivor.member == *member)
     };
@@ -321,7 +321,8 @@ fn forget_gates(state: &mut ClusterState, partition: PartitionId) {
 
 /// Whether a recovery has given up all nodes of a plan's ring. Earlier versions did not ask.
 pub fn leads_nowhere(state: &ClusterState, plan: &Plan) -> bool {
-    state.level >= Level::FOURTH && plan.topology.nodes().iter().all(|it| state.is_barred(it.id))
+    state.level >= Level::STRICT_MEMBERSHIP
+        && plan.topology.nodes().iter().all(|it| state.is_barred(it.id))
 }
 
 /// Puts a plan's ring in force.
@@ -533,7 +534,7 @@ pub(super) fn depart(state: &mut ClusterState, node: NodeId, is_lost: bool, epoc
 pub(super) fn strike_off(state: &mut ClusterState, node: NodeId) -> Option<NodeRecord> {
     let record = state.nodes.remove(&node)?;
     state.directory_revision += 1;
-    if state.level >= Level::FOURTH {
+    if state.level >= Level::STRICT_MEMBERSHIP {
         state.maintenance.remove(&node);
     }
     Some(record)

@@ -106,7 +106,7 @@ impl RecoveryOrder {
     /// The command for a cluster at this feature level. Below level 8, partitions cannot restart empty.
     #[must_use]
     pub fn command(self, level: Level) -> ClusterCommand {
-        if level >= Level::EIGHTH {
+        if level >= Level::RECOVERY_HISTORY {
             return ClusterCommand::RecoverPartitions(self);
         }
         let survivors = self.partitions.into_iter().filter_map(|(partition, from)| match from {
@@ -230,7 +230,8 @@ pub(super) fn recover(
             return Err(ClusterRefusal::StillNeeded { node });
         }
         let is_survivor = |it: &Member| it.replica == replica && !state.is_down(it.node);
-        let survivor = match replica == Survivor::NOTHING && state.level >= Level::EIGHTH {
+        let survivor = match replica == Survivor::NOTHING && state.level >= Level::RECOVERY_HISTORY
+        {
             true => state.home_of_empty(partition).map(|node| Member { replica, node }),
             false => state.copies(partition).into_iter().find(is_survivor),
         };
@@ -264,7 +265,8 @@ pub fn refounded(
 ) -> ClusterState {
     // The incarnation is random, and recovers from one revision once.
     let id = RecoveryId(xxh3_64_with_seed(&state.revision.get().to_le_bytes(), incarnation.id));
-    let origin = (state.level >= Level::EIGHTH).then(|| state.origin(id, Some(incarnation)));
+    let origin =
+        (state.level >= Level::RECOVERY_HISTORY).then(|| state.origin(id, Some(incarnation)));
     let mut next = state.clone();
     next.revision = Revision(leap(state.revision.get()));
     next.next_replica = ReplicaId(leap(state.next_replica.get()));
@@ -341,11 +343,11 @@ fn start_anew(
             Some(lose) => anew(state, lose),
             None => None,
         };
-        if state.level >= Level::FOURTH {
+        if state.level >= Level::OVERLAPPING_PLANS {
             moved.begin_anew(at_ms);
         }
         let waits = moved.stage.step() == Some(Step::Pending);
-        if state.level >= Level::SIXTH && waits && moved.gain == Some(renamed) {
+        if state.level >= Level::OVERLAPPING_PLAN_RECOVERY && waits && moved.gain == Some(renamed) {
             // Its copy is there. While the move waited for its turn, the group would remove that, and its id for good.
             moved.stage = Stage::Running(Step::Copying);
         }

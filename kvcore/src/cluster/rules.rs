@@ -86,7 +86,7 @@ pub(super) fn check_alone(state: &ClusterState, changes: &[Change]) -> Result<()
 
 /// The directory has each member in the zone that the ring has for it.
 pub(super) fn follow_zones(state: &mut ClusterState) {
-    for spec in state.ring.nodes().iter().filter(|_| state.level >= Level::NINTH) {
+    for spec in state.ring.nodes().iter().filter(|_| state.level >= Level::REZONING) {
         let known = state.nodes.get_mut(&spec.id).map(|record| &mut record.registration.zone);
         if let Some(zone) = known.filter(|zone| **zone != spec.zone) {
             *zone = spec.zone.clone();
@@ -99,7 +99,9 @@ impl ClusterState {
     /// The nodes of an unpublished plan's ring that are down. Earlier versions wait for them.
     pub(crate) fn stalling<'a>(&'a self, plan: &'a Plan) -> impl Iterator<Item = NodeId> + 'a {
         let nodes = plan.topology.nodes().iter().map(|node| node.id);
-        nodes.filter(|node| plan.is_moving() && self.level >= Level::NINTH && self.is_down(*node))
+        nodes.filter(|node| {
+            plan.is_moving() && self.level >= Level::STALLED_PLAN_DETECTION && self.is_down(*node)
+        })
     }
 
     /// The evictions that have yet to be published. A plan that evicts another node takes the place of theirs, so it has

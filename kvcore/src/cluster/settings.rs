@@ -175,15 +175,15 @@ impl SettingsChange {
     #[must_use]
     pub fn since(&self) -> Level {
         if self.enable_redis_databases {
-            Level::ELEVENTH
+            Level::REDIS_DATABASES
         } else if self.election_timeout_ms.is_some() {
-            Level::NINTH
+            Level::CONFIGURABLE_ELECTION_TIMEOUT
         } else if self.scrub_every_ms.is_some() {
-            Level::THIRD
+            Level::SCRUBS
         } else if self.repair_after_ms.is_some() || self.group0_voters.is_some() {
-            Level::SECOND
+            Level::REPAIRS
         } else {
-            Level::FIRST
+            Level::INITIAL
         }
     }
 }

@@ -195,7 +195,7 @@ impl ClusterState {
     #[must_use]
     pub fn copies(&self, partition: PartitionId) -> Vec<Member> {
         let mut copies = self.participants(GroupId::of_partition(partition));
-        if self.level >= Level::FOURTH {
+        if self.level >= Level::OVERLAPPING_PLANS {
             let moves = self.open_moves().filter(|moved| moved.partition == partition);
             copies.extend(moves.filter_map(Move::condemned));
         }

@@ -200,14 +200,14 @@ fn truncation_of_group_0_is_passed_on() {
 
 /// A cluster whose nodes were just upgraded.
 fn upgraded() -> ClusterState {
-    found(&Founding { level: Level::FIRST, ..founding(&["a", "b", "c"]) }).unwrap()
+    found(&Founding { level: Level::INITIAL, ..founding(&["a", "b", "c"]) }).unwrap()
 }
 
 #[test]
 fn until_the_level_is_raised_the_bytes_are_those_of_the_older_version() {
     let old = upgraded();
     let bytes = codec::encode(&old);
-    let newer = ClusterState { level: Level::SECOND, ..old.clone() };
+    let newer = ClusterState { level: Level::REPAIRS, ..old.clone() };
     let newer_bytes = codec::encode(&newer);
     assert_eq!((bytes[0], newer_bytes[0]), (1, 2));
     // Two settings without a value; the level, no nodes in maintenance, and no recoveries.
@@ -224,14 +224,14 @@ fn the_level_is_raised_once_every_node_was_asked_and_never_lowered() {
     let mut state = upgraded();
     let asked = |nodes: &[u128]| nodes.iter().map(|node| NodeId::from_u128(*node)).collect();
     let raise = |to, nodes: &[u128]| ClusterCommand::RaiseLevel { to, supported_by: asked(nodes) };
-    let refused = apply(&mut state, Revision(5), raise(Level::SECOND, &[1, 2]));
+    let refused = apply(&mut state, Revision(5), raise(Level::REPAIRS, &[1, 2]));
     let node = NodeId::from_u128(3);
     assert_eq!(refused, ClusterOutcome::Refused(ClusterRefusal::LevelNotAsked { node }));
-    assert_eq!(state.level, Level::FIRST);
-    let done = apply(&mut state, Revision(6), raise(Level::SECOND, &[1, 2, 3]));
-    assert_eq!((done, state.level), (ClusterOutcome::Done, Level::SECOND));
-    let _ = apply(&mut state, Revision(7), raise(Level::FIRST, &[1, 2, 3]));
-    assert_eq!(state.level, Level::SECOND);
+    assert_eq!(state.level, Level::INITIAL);
+    let done = apply(&mut state, Revision(6), raise(Level::REPAIRS, &[1, 2, 3]));
+    assert_eq!((done, state.level), (ClusterOutcome::Done, Level::REPAIRS));
+    let _ = apply(&mut state, Revision(7), raise(Level::INITIAL, &[1, 2, 3]));
+    assert_eq!(state.level, Level::REPAIRS);
 }
 
 #[test]

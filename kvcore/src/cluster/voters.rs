@@ -45,7 +45,8 @@ pub(super) fn group0_nodes(
 pub(super) fn choose_group0(state: &mut ClusterState) {
     let chosen = of_the_living(state, &BTreeSet::new()).unwrap_or_else(|| {
         // Who is down may come back, but not who was given up. Earlier versions did not tell them apart.
-        let may_return = |node: NodeId| state.level < Level::FOURTH || !state.is_barred(node);
+        let may_return =
+            |node: NodeId| state.level < Level::STRICT_MEMBERSHIP || !state.is_barred(node);
         let members = state.ring.nodes().iter().filter(|it| may_return(it.id));
         let members: Vec<_> = members.map(|it| (it.id, it.zone.clone())).collect();
         let now = current(state);

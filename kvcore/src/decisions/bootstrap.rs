@@ -294,7 +294,7 @@ pub fn first_state(
     if let Some(seed) = seed {
         return Err(InitError::Seed(seed));
     }
-    let outdated = candidates.iter().find(|it| it.level < Level::NINTH);
+    let outdated = candidates.iter().find(|it| it.level < Level::CONFIGURABLE_ELECTION_TIMEOUT);
     if let Some(outdated) = outdated.filter(|_| options.election_timeout_ms.is_some()) {
         return Err(InitError::Refused {
             address: outdated.address.clone(),
@@ -313,7 +313,7 @@ pub fn first_state(
         level: candidates.iter().map(|it| it.level).min().unwrap_or_default(),
     })?;
     state.settings.election_timeout_ms = options.election_timeout_ms;
-    state.settings.redis_databases = state.level >= Level::ELEVENTH;
+    state.settings.redis_databases = state.level >= Level::REDIS_DATABASES;
     Ok(state)
 }
 

@@ -115,7 +115,7 @@ pub fn overdue(
             return Some((barred, Ok(())));
         }
     }
-    let after = state.settings.repair_after().filter(|_| state.level >= Level::SECOND)?;
+    let after = state.settings.repair_after().filter(|_| state.level >= Level::REPAIRS)?;
     let is_overdue = |node: &NodeId| {
         state.is_down(*node)
             && !state.maintenance.contains(node)
@@ -147,7 +147,7 @@ pub(crate) fn outdated_group0(
     state: &ClusterState,
     down_for: &BTreeMap<NodeId, Duration>,
 ) -> Option<BTreeSet<NodeId>> {
-    let after = state.settings.repair_after().filter(|_| state.level >= Level::SECOND)?;
+    let after = state.settings.repair_after().filter(|_| state.level >= Level::REPAIRS)?;
     let gone = down_for.iter().filter(|(node, it)| **it >= after && state.is_down(**node));
     let barred = state.group0.iter().map(|it| it.node).filter(|node| state.is_barred(*node));
     let gone: BTreeSet<NodeId> = gone.map(|(node, _)| *node).chain(barred).collect();

@@ -18,7 +18,7 @@ impl RaftGroup {
         let (last, elapsed) = self.last_stamp(turn);
         let wall_ms = self.wall_ms(last.clock_ms.saturating_sub(last.ahead_ms), turn)?;
         // A node whose view is old may follow a leader that has a newer one.
-        if turn.level < Level::NINTH && last.ahead_ms == 0 {
+        if turn.level < Level::CLOCK_OFFSETS && last.ahead_ms == 0 {
             return Some(Stamp { clock_ms: wall_ms, ahead_ms: 0 });
         }
         Some(last.next(wall_ms, elapsed.map(|it| u64::try_from(it.as_millis()).unwrap_or(0))))
@@ -39,7 +39,7 @@ impl RaftGroup {
     }
 
     fn wall_ms<R>(&self, before_ms: u64, turn: &Turn<'_, R>) -> Option<u64> {
-        if turn.level < Level::SECOND {
+        if turn.level < Level::CLUSTER_CLOCK {
             return None;
         }
         if turn.faults.own_clock() {

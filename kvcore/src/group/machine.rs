@@ -126,7 +126,7 @@ impl StateMachine {
                     // All of it is written rarely: that of a large cluster takes a megabyte.
                     self.changes_kept += 1;
                     if next.level != level
-                        || level < Level::THIRD
+                        || level < Level::VIEW_DELTAS
                         || self.changes_kept >= CHANGES_KEPT_MAX
                     {
                         self.changes_kept = 0;

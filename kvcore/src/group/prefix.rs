@@ -51,7 +51,7 @@ impl Prefix {
     /// Whether this log may be replaced or deleted on the word of a leader that it was not compared with.
     fn is_exempt<R>(raft: &RaftGroup, turn: &Turn<'_, R>) -> bool {
         let is_empty = raft.log().last() == LogIndex(0);
-        is_empty || turn.level < Level::EIGHTH || turn.faults.logs_not_compared()
+        is_empty || turn.level < Level::LOG_COMPARISON || turn.faults.logs_not_compared()
     }
 
     /// Whether this log is known not to contradict that of a leader on this node.
@@ -115,7 +115,7 @@ impl Prefix {
             return;
         }
         self.marked = term;
-        if turn.level < Level::EIGHTH {
+        if turn.level < Level::LOG_COMPARISON {
             return;
         }
         let inner = &mut raft.raw.raft;

@@ -61,13 +61,10 @@ impl<R> Waiting<R> {
         self.commands.iter().map(size).sum()
     }
 
-    /// Whether the outcome of a command rests on what time it is, as that of a condition does where values expire.
+    /// Whether any of the commands needs the partition's clock.
     fn needs_time(&self, has_endings: bool) -> bool {
         self.commands.iter().any(|(work, _)| match work {
-            Work::Partition(Command::Put { condition, .. } | Command::Delete { condition, .. }) => {
-                has_endings && *condition != Condition::Always
-            }
-            Work::Partition(command) => command.since() >= Level::THIRD,
+            Work::Partition(command) => command.needs_clock(has_endings),
             Work::Cluster(_) => false,
         })
     }
@@ -113,7 +110,9 @@ impl<R> Proposer<R> {
                 }
                 Ok(_) => None,
                 // Nodes of an earlier version could not read which limit it is.
-                Err(_) if turn.level < Level::SEVENTH => Some(Reply::Refused(Refusal::Overloaded)),
+                Err(_) if turn.level < Level::FLOW_CONTROL => {
+                    Some(Reply::Refused(Refusal::Overloaded))
+                }
                 Err(limit) => Some(Reply::Refused(Refusal::Throttled(limit))),
             }
         };
@@ -320,7 +319,7 @@ fn room_missing<R>(raft: &RaftGroup, work: &Work, turn: &Turn<'_, R>) -> Option<
         Work::Cluster(_) => return None,
     };
     let rooms = &turn.rooms;
-    if turn.level < Level::SECOND {
+    if turn.level < Level::DISK_REPORTS {
         return (rooms.here > worst).then_some(Reply::Refused(Refusal::DiskFull));
     }
     let configuration = raft.configuration();

@@ -26,7 +26,7 @@ pub(super) fn admit<R>(
         Work::Partition(_) | Work::Cluster(_) => return Ok(turn.now),
     };
     let own = turn.flow.here();
-    if turn.level < Level::SEVENTH {
+    if turn.level < Level::FLOW_CONTROL {
         // The others do not report their load.
         return turn.flow.admit(own.pressure, bytes, turn.now);
     }

@@ -348,7 +348,7 @@ impl Verifier {
             self.asked = None;
             return;
         }
-        let is_reported = turn.level >= Level::FAILURE_ISOLATION;
+        let is_reported = turn.level >= Level::GATE_REUSE;
         let digested = self.digested.filter(|(at, _)| *at == index && is_reported);
         let generation = DigestGeneration(digested.map(|(_, generation)| generation));
         if raft.is_leader() {
@@ -425,7 +425,7 @@ impl Verifier {
         // A replica that came by a copy does not know when the others were compared.
         let is_news =
             asked.is_scrub() || differ != compared.differ || (is_complete && compared.at_ms == 0);
-        if is_news && turn.level >= Level::THIRD {
+        if is_news && turn.level >= Level::SCRUBS {
             proposer.submit(raft, Work::Partition(Command::NoteCompared { differ }), None, turn);
         }
         if !asked.is_scrub() {

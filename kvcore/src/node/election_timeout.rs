@@ -50,7 +50,9 @@ impl ElectionTimeout {
 
     /// Another node's disk stalls, and this one's syncs take so long.
     pub fn note_stalls<R>(&mut self, sync: Duration, turn: &Turn<'_, R>) {
-        if turn.level >= Level::NINTH && sync >= turn.settings.scaled(turn.settings.disk_stall) {
+        if turn.level >= Level::CONFIGURABLE_ELECTION_TIMEOUT
+            && sync >= turn.settings.scaled(turn.settings.disk_stall)
+        {
             let timeout = sync.saturating_mul(RAISED_SYNCS).min(ELECTION_TIMEOUT_MAX);
             self.raised = (timeout, turn.now + RAISED_FOR);
         }

@@ -426,10 +426,10 @@ fn one_wrong_clock_does_not_change_what_time_it_is_for_group_0() {
 
 #[test]
 fn what_older_programs_do_not_know_is_refused_until_the_upgrade_is_finished() {
-    let mut trio = Trio::found_at(Level::SECOND, 0);
+    let mut trio = Trio::found_at(Level::REPAIRS, 0);
     let leader = trio.run_until("a leader of group 0", |trio| trio.leader(GroupId::CLUSTER));
     let mut order = |command| trio.ask(leader, |reply| Event::Cluster { command, reply });
-    let refused = ClusterRefusal::LevelTooLow { needed: Level::THIRD };
+    let refused = ClusterRefusal::LevelTooLow { needed: Level::TTL_AND_BATCHES };
     let scrub = || ClusterCommand::Scrub { at_ms: 0 };
     assert_eq!(order(scrub()), Reply::Cluster(ClusterOutcome::Refused(refused)));
     let supported_by = (0..3).map(node_id).collect();

@@ -340,42 +340,64 @@ impl Command {
         }
     }
 
+    /// Whether the command's entry must carry the current time. Only plain puts and deletes, and the commands that keep
+    /// the log and moves going, can be proposed before a new leader has read its voters' clocks.
+    #[must_use]
+    pub fn needs_clock(&self, has_endings: bool) -> bool {
+        match self {
+            // A condition treats an expired key as absent.
+            Self::Put { condition, .. } | Self::Delete { condition, .. } => {
+                has_endings && *condition != Condition::Always
+            }
+            Self::Truncate { .. } | Self::Verify => false,
+            Self::Scrub
+            | Self::NoteCompared { .. }
+            | Self::Write(_)
+            | Self::Batch(_)
+            | Self::Series(_)
+            | Self::Expire { .. }
+            | Self::Tick
+            | Self::KeepEvents { .. }
+            | Self::ForgetEvents
+            | Self::Restore { .. }
+            | Self::SetReadOnly { .. } => true,
+        }
+    }
+
     /// The feature level from which on there is such a command.
     #[must_use]
     pub fn since(&self) -> Level {
         let has_two_spellings = |once: &Once| once.spelled() != once.name;
         match self {
             _ if self.writes().iter().any(|write| write.action == Action::DeleteIfPresent) => {
-                Level::FAILURE_ISOLATION
+                Level::MULTI_KEY_COMMANDS
             }
             _ if self.writes().iter().filter_map(|it| it.once.as_ref()).any(has_two_spellings) => {
-                Level::TWELFTH
+                Level::UNQUOTED_IDEMPOTENCY_KEYS
             }
             Self::Put { condition: Condition::Unchanged(_), .. }
-            | Self::Delete { condition: Condition::Unchanged(_), .. } => Level::ELEVENTH,
+            | Self::Delete { condition: Condition::Unchanged(_), .. } => Level::REDIS_TRANSACTIONS,
             Self::Write(_) | Self::Batch(_) | Self::Series(_)
                 if self.writes().iter().any(Write::validates) =>
             {
-                Level::ELEVENTH
+                Level::REDIS_TRANSACTIONS
             }
             Self::Put { .. } | Self::Delete { .. } | Self::Truncate { .. } | Self::Verify => {
-                Level::FIRST
+                Level::INITIAL
             }
             Self::Write(_) | Self::Batch(_) | Self::Series(_)
                 if self.writes().iter().any(Write::ends_at_a_time) =>
             {
-                Level::FIFTH
+                Level::ABSOLUTE_EXPIRY
             }
-            Self::Scrub
-            | Self::NoteCompared { .. }
-            | Self::Write(_)
-            | Self::Batch(_)
-            | Self::Expire { .. }
-            | Self::Tick => Level::THIRD,
-            Self::KeepEvents { with_touches: true, .. }
-            | Self::SetReadOnly { .. }
-            | Self::Restore { .. } => Level::FIFTH,
-            Self::KeepEvents { .. } | Self::ForgetEvents | Self::Series(_) => Level::FOURTH,
+            Self::Scrub | Self::NoteCompared { .. } => Level::SCRUBS,
+            Self::Write(_) | Self::Batch(_) | Self::Expire { .. } | Self::Tick => {
+                Level::TTL_AND_BATCHES
+            }
+            Self::KeepEvents { with_touches: true, .. } => Level::TOUCH_EVENTS,
+            Self::SetReadOnly { .. } | Self::Restore { .. } => Level::BACKUPS_AND_MIRRORS,
+            Self::KeepEvents { .. } | Self::ForgetEvents => Level::WATCHES_AND_TOKENS,
+            Self::Series(_) => Level::WRITE_SERIES,
         }
     }
 }
@@ -417,7 +439,7 @@ impl EntryPayload {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         // Most entries are many times longer than a second attempt may cost.
-        let timed = if self.clock_ms > 0 { Level::SECOND } else { Level::FIRST };
+        let timed = if self.clock_ms > 0 { Level::CLUSTER_CLOCK } else { Level::INITIAL };
         let level = self.commands.iter().map(Command::since).fold(timed, Level::max);
         let bytes = self.commands.iter().map(Command::size).sum::<usize>() + ENVELOPE_BYTES;
         codec::encode_from(level, self, bytes)

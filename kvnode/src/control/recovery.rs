@@ -72,8 +72,8 @@ pub async fn recover(
         let reason = format!("partition {partition} has a replica, and is not restarted empty");
         return Err(CommandError::Malformed { reason });
     }
-    if !restart_empty.is_empty() && view.state.level < Level::EIGHTH {
-        return Err(ClusterRefusal::LevelTooLow { needed: Level::EIGHTH }.into());
+    if !restart_empty.is_empty() && view.state.level < Level::RECOVERY_HISTORY {
+        return Err(ClusterRefusal::LevelTooLow { needed: Level::RECOVERY_HISTORY }.into());
     }
     if let Some(node) = found.group0 {
         let before = view.state.revision;

@@ -66,7 +66,7 @@ fn told_to(local: &LocalNode, refusal: &ClusterRefusal) -> String {
         (ClusterRefusal::ZoneInUse { zone, .. }, _) => {
             let here = &local.registration().zone;
             let can_move =
-                local.view().with(|it| it.is_some_and(|it| it.state.level >= Level::NINTH));
+                local.view().with(|it| it.is_some_and(|it| it.state.level >= Level::REZONING));
             let how = match can_move {
                 true => format!("run `kvctl rezone {name} {here} --now`"),
                 false => "finish the upgrade first".to_owned(),

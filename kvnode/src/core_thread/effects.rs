@@ -92,7 +92,7 @@ impl Executor {
     }
 
     fn level(&self) -> Level {
-        self.view.with(|view| view.map_or(Level::FIRST, |view| view.state.level))
+        self.view.with(|view| view.map_or(Level::INITIAL, |view| view.state.level))
     }
 
     fn one(&mut self, effect: Effect<ReplyTo>, store: &mut StoreHandle) {
@@ -105,7 +105,7 @@ impl Executor {
                 }
                 let spent = steps.and_then(|steps| WriteTimings::of(&steps, clock::now()));
                 // Nodes of an earlier version would not understand it.
-                let spent = spent.filter(|_| self.level() >= Level::SECOND);
+                let spent = spent.filter(|_| self.level() >= Level::DETAILED_REPORTS);
                 self.replies.add(to, reply, spent);
             }
             Effect::Sync { sync } => self.sync.request(sync),
@@ -118,7 +118,7 @@ impl Executor {
             }
             Effect::LoadChanged(load) => self.load.iter_mut().for_each(|it| it.changed(load)),
             Effect::BuildSnapshot { group } => {
-                let is_streamed = self.level() >= Level::TENTH;
+                let is_streamed = self.level() >= Level::STREAMED_SNAPSHOTS;
                 self.background.start(Job::BuildSnapshot { group, is_streamed });
             }
             Effect::DropSnapshot { group: _, manifest } => {

@@ -90,8 +90,9 @@ fn warn_of_expiry(credentials: &Credentials, alarms: &Alarms) {
 
 /// Has the cluster take over the operators' first token, so that it can be revoked.
 async fn set_up_tokens(credentials: &Credentials, view: &ViewHandle, router: &Router) {
-    let is_due =
-        |view: &View| view.state.level >= Level::FOURTH && !view.state.access_tokens.is_set_up;
+    let is_due = |view: &View| {
+        view.state.level >= Level::WATCHES_AND_TOKENS && !view.state.access_tokens.is_set_up
+    };
     let Some((id, hash)) = credentials.first_token() else { return };
     loop {
         view.wait_until(is_due).await;

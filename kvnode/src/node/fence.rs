@@ -49,7 +49,7 @@ pub(super) async fn announce_start(
     alarms: &Alarms,
 ) {
     let Some(view) = view else { return };
-    if view.level >= Level::EIGHTH {
+    if view.level >= Level::FENCING {
         // Each connection tries again, and reports the error.
         let _ = admissions.make_durable().await;
     }

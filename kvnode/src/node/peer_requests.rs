@@ -29,8 +29,11 @@ impl Node {
     /// The hottest keys of the nodes that answer in time; only this one's unless `others` are asked.
     pub async fn hot_keys(&self, others: bool, deadline: Instant) -> BTreeMap<NodeId, HottestKeys> {
         let own = (self.id(), self.router.store().hot_keys.hottest());
-        let view =
-            self.local.view().load().filter(|view| others && view.state.level >= Level::FOURTH);
+        let view = self
+            .local
+            .view()
+            .load()
+            .filter(|view| others && view.state.level >= Level::HOT_KEY_REPORTS);
         let Some(view) = view else { return BTreeMap::from([own]) };
         let ask = async |node: NodeId| match self
             .peers
@@ -50,7 +53,7 @@ impl Node {
         let view = self.local.view().load();
         let nodes = view.iter().flat_map(|view| view.state.nodes.keys().copied());
         let others = nodes.filter(|node| *node != self.id());
-        let is_known = view.as_ref().is_some_and(|view| view.state.level >= Level::FIFTH);
+        let is_known = view.as_ref().is_some_and(|view| view.state.level >= Level::TRAFFIC_REPORTS);
         let is_silent = async |node: NodeId| {
             let after = self.traffic.known_of(node);
             let request = PeerRequest::Traffic { after };

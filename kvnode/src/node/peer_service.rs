@@ -105,7 +105,7 @@ impl PeerService for PeerCalls {
             PeerRequest::Events { cursors } => self.later(answerer, async move |store| {
                 let wait_until = deadline.checked_sub(events::ON_THE_WAY).unwrap_or(deadline);
                 let mut found = store.events(cursors, wait_until).await;
-                found.confirmations.take_if(|_| !store.has_level(Level::FAILURE_ISOLATION));
+                found.confirmations.take_if(|_| !store.has_level(Level::WATCH_FRESHNESS));
                 found.into()
             }),
             PeerRequest::FindLeaders { partitions } => {

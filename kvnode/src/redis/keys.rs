@@ -48,7 +48,7 @@ impl<'a> Keys<'a> {
 
     /// Refuses what the caller may not do, and what older nodes would not understand.
     pub fn require<'b>(&self, needs: impl IntoIterator<Item = Need<'b>>) -> Result<(), Reply> {
-        let level = self.frontend.require_level(Level::FOURTH, "the Redis protocol");
+        let level = self.frontend.require_level(Level::REDIS_PROTOCOL, "the Redis protocol");
         let mut needs = needs.into_iter();
         level
             .and_then(|()| needs.try_for_each(|need| self.caller.require(need)))

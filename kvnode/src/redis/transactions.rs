@@ -26,7 +26,7 @@ pub struct Transactions<'a> {
 impl Transactions<'_> {
     /// Checks that all nodes can run transactions.
     pub fn require_level(self) -> Result<(), Reply> {
-        let level = self.server.frontend.require_level(Level::ELEVENTH, "this command");
+        let level = self.server.frontend.require_level(Level::REDIS_TRANSACTIONS, "this command");
         level.map_err(|it| {
             Reply::unsupported(format_args!("{}; run `kvctl upgrade finish`", it.detail))
         })

@@ -99,7 +99,7 @@ impl LocalStore {
     ) -> Result<Kept, PeerRefusal> {
         let (reply, answer) = ReplyTo::task(None);
         let millis = u64::try_from(KEPT_FOR.as_millis()).expect("some minutes");
-        let with_touches = self.has_level(Level::FIFTH);
+        let with_touches = self.has_level(Level::TOUCH_EVENTS);
         self.core.write(partition, Command::KeepEvents { millis, with_touches }, reply);
         let kept = match self.outcome(answer, deadline).await? {
             (kvcore::Reply::Written(outcome), _) => {
@@ -107,7 +107,7 @@ impl LocalStore {
             }
             (reply, _) => return Err(refusal_of(reply, self.view.epoch())),
         };
-        if !self.has_level(Level::EIGHTH) {
+        if !self.has_level(Level::LOG_COMPARISON) {
             return Ok(kept);
         }
         let database = self.database.clone();
@@ -268,7 +268,7 @@ impl LocalStore {
                 Ok(Found::Events { events, through, is_complete, anchor }) => {
                     let seen = if is_complete { applied } else { cursor.seen };
                     found.news.push(PartitionNews { partition, events, through, seen });
-                    if self.has_level(Level::EIGHTH) {
+                    if self.has_level(Level::LOG_COMPARISON) {
                         found.anchors.insert(partition, anchor);
                     }
                 }

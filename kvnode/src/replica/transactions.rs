@@ -233,7 +233,7 @@ impl LocalStore {
         Context {
             now_ms: self.clock.unix_ms(clock::now()),
             value_bytes_max: self.value_bytes_max,
-            level: Level::ELEVENTH,
+            level: Level::REDIS_TRANSACTIONS,
         }
     }
 

@@ -90,7 +90,7 @@ impl Router {
         partitions: Vec<PartitionId>,
         deadline: Instant,
     ) -> Vec<PartitionId> {
-        let view = self.view().filter(|view| view.state.level >= Level::FAILURE_ISOLATION);
+        let view = self.view().filter(|view| view.state.level >= Level::WATCH_FRESHNESS);
         let Some(view) = view else { return Vec::new() };
         let failing = self.peers.failing_for();
         let mut peers: Vec<NodeId> = view.state.nodes.keys().copied().collect();

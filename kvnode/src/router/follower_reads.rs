@@ -69,7 +69,11 @@ impl Router {
         key: &Bytes,
         options: RequestOptions,
     ) -> Option<Option<Bytes>> {
-        if self.node.view().with(|view| view.is_none_or(|view| view.state.level < Level::FOURTH)) {
+        if self
+            .node
+            .view()
+            .with(|view| view.is_none_or(|view| view.state.level < Level::FOLLOWER_READS))
+        {
             return None;
         }
         let leader = self.store.followed(partition)?;

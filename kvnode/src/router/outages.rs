@@ -184,7 +184,11 @@ impl Router {
 
     async fn leads(&self, node: NodeId, partition: PartitionId, timeout: Duration) -> bool {
         // Older nodes cannot be probed.
-        if self.node.view().with(|view| view.is_none_or(|view| view.state.level < Level::FOURTH)) {
+        if self
+            .node
+            .view()
+            .with(|view| view.is_none_or(|view| view.state.level < Level::FOLLOWER_READS))
+        {
             return true;
         }
         let deadline = Instant::now() + self.node.view().scaled(timeout);

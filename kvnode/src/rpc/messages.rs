@@ -421,7 +421,7 @@ impl PeerAnswer {
     pub fn supported_level(&self) -> Level {
         match self {
             Self::SupportedLevel(newest) => Level::try_from(*newest).unwrap_or(Level::NEWEST),
-            _ => Level::FIRST,
+            _ => Level::INITIAL,
         }
     }
 

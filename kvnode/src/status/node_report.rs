@@ -126,7 +126,7 @@ impl Reporter {
         let space = disk.space().ok();
         let cluster_group = summaries.iter().find(|it| it.group == GroupId::CLUSTER);
         let view = node.view();
-        let level = view.with(|view| view.map_or(Level::FIRST, |view| view.state.level));
+        let level = view.with(|view| view.map_or(Level::INITIAL, |view| view.state.level));
         let (replicas, sizes) = self.replicas(summaries, level);
         let data_bytes = sizes.iter().map(|size| size.bytes_on_disk).sum();
         let live = replicas.iter().zip(&sizes).map(|(it, size)| (it.partition, size.live_bytes));
@@ -150,8 +150,8 @@ impl Reporter {
             alarms: [self.history_alarms(summaries), self.alarms()].concat(),
             unreachable: peers.troubles(),
             relayed: peers.relayed(),
-            vitals: if level >= Level::NINTH { vitals } else { Vitals::default() },
-            redis_rejected: if level >= Level::ELEVENTH {
+            vitals: if level >= Level::NODE_STATS { vitals } else { Vitals::default() },
+            redis_rejected: if level >= Level::REDIS_TRANSACTIONS {
                 rejections::counts()
             } else {
                 BTreeMap::new()

@@ -54,7 +54,7 @@ pub enum NotMet {
 impl Wire {
     /// Whether the two ends meet after the greeting.
     pub fn has_meeting(&self) -> bool {
-        self.level >= Level::EIGHTH
+        self.level >= Level::FENCING
     }
 
     /// Decides with the other end whether the connection may be used.

@@ -334,7 +334,7 @@ pub fn append_request(body: &mut Vec<u8>, id: u64, remaining: Duration, request:
     let remaining_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX);
     body.extend_from_slice(&id.to_le_bytes());
     body.extend_from_slice(&remaining_ms.to_le_bytes());
-    append_sized(body, |body| codec::append(body, Level::FIRST, request));
+    append_sized(body, |body| codec::append(body, Level::INITIAL, request));
 }
 
 /// Reads a body of requests.
@@ -359,7 +359,7 @@ pub fn parse_requests(mut body: &[u8]) -> Result<Vec<ParsedRequest>, BodyError> 
 /// Appends an answer to a body.
 pub fn append_answer(body: &mut Vec<u8>, id: u64, answer: &PeerAnswer) {
     body.extend_from_slice(&id.to_le_bytes());
-    append_sized(body, |body| codec::append(body, Level::FIRST, answer));
+    append_sized(body, |body| codec::append(body, Level::INITIAL, answer));
 }
 
 /// Reads a body of answers. One that does not decode says why: its request was sent all the same.
@@ -381,7 +381,7 @@ pub fn parse_answers(mut body: &[u8]) -> Result<Vec<ParsedAnswer>, BodyError> {
 
 fn append_value<T: serde::Serialize>(body: &mut Vec<u8>, tag: u8, value: &T) {
     body.push(tag);
-    append_sized(body, |body| codec::append(body, Level::FIRST, value));
+    append_sized(body, |body| codec::append(body, Level::INITIAL, value));
 }
 
 fn append_sized(body: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {

@@ -112,7 +112,7 @@ impl Sender {
     /// A node as it stands in the header of a frame sent now.
     #[must_use]
     pub fn of(node: &LocalNode) -> Self {
-        let level = node.view().with(|view| view.map_or(Level::FIRST, |view| view.state.level));
+        let level = node.view().with(|view| view.map_or(Level::INITIAL, |view| view.state.level));
         Self { cluster: node.cluster(), node: node.id(), epoch: node.view().epoch(), level }
     }
 }

@@ -173,7 +173,7 @@ impl OutboxTask {
             if self.batches.is_empty() {
                 release_buffer(&mut buffer);
             }
-            if !has_met && sender.level >= Level::EIGHTH {
+            if !has_met && sender.level >= Level::FENCING {
                 // The upgrade is finished: the next connection records both incarnations.
                 return Ok(None);
             }

@@ -38,7 +38,7 @@ pub(super) fn choose(
     reaches: impl Fn(NodeId) -> bool,
     last: Option<NodeId>,
 ) -> Option<Vec<NodeId>> {
-    let view = local.view().load().filter(|view| view.state.level >= Level::NINTH)?;
+    let view = local.view().load().filter(|view| view.state.level >= Level::RELAYS)?;
     // Of two nodes that are cut from each other, at most one is down for that. It is the one that dials first.
     let target = &view.node(target).filter(|it| it.health != Health::Down)?.registration;
     let may_relay = |it: &&NodeRecord| {

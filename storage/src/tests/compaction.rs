@@ -88,10 +88,10 @@ fn large(number: u32) -> bytes::Bytes {
 
 #[test]
 fn large_values_go_to_blob_files_from_level_7_on_and_count_as_data() {
-    let mut store = Tended::at(Level::SIXTH);
+    let mut store = Tended::at(Level::OVERLAPPING_PLAN_RECOVERY);
     store.fill(&[1]);
     assert!(store.blob_files().is_empty());
-    store.raise(Level::SEVENTH);
+    store.raise(Level::FLOW_CONTROL);
     store.fill(&[1]);
     let written = store.blob_files().len();
     assert!(written > 0);
@@ -110,7 +110,7 @@ fn large_values_go_to_blob_files_from_level_7_on_and_count_as_data() {
 
 #[test]
 fn an_idle_node_gives_back_the_space_of_a_few_large_values_among_many_small_ones() {
-    for level in [Level::SIXTH, Level::SEVENTH] {
+    for level in [Level::OVERLAPPING_PLAN_RECOVERY, Level::FLOW_CONTROL] {
         let mut store = Tended::at(level);
         let small =
             (0..20_000_u32).map(|it| put(1, &(u64::from(it) << 27).to_be_bytes(), record(1, b"v")));

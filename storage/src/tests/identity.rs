@@ -96,12 +96,12 @@ fn a_directory_is_marked_before_it_holds_a_state_that_older_programs_do_not_know
     let mut fixture = Fixture::new();
     let mark = |fixture: &Fixture| fs::read_to_string(fixture.directory.path().join("FORMAT"));
     let at = |level: Level| Arc::new(ClusterState { level, ..(*view(7)).clone() });
-    fixture.write(vec![WriteOp::View { state: at(Level::FIRST) }]);
+    fixture.write(vec![WriteOp::View { state: at(Level::INITIAL) }]);
     assert_eq!(mark(&fixture).unwrap(), "ringkv data directory, format 1\n");
-    fixture.write(vec![WriteOp::View { state: at(Level::SECOND) }]);
+    fixture.write(vec![WriteOp::View { state: at(Level::REPAIRS) }]);
     assert_eq!(mark(&fixture).unwrap(), "ringkv data directory, format 2\n");
     let (_, boot) = open(fixture.crash().path());
-    assert_eq!(boot.view, Some(at(Level::SECOND)));
+    assert_eq!(boot.view, Some(at(Level::REPAIRS)));
 }
 
 #[test]

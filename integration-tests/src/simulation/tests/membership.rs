@@ -17,11 +17,9 @@ use crate::simulation::world::World;
 
 #[test]
 fn only_a_rollback_reuses_the_gate_at_which_the_old_replica_agreed() {
-    for (level, is_rollback, is_reused) in [
-        (Level::NEWEST, true, true),
-        (Level::NEWEST, false, false),
-        (Level::THIRTEENTH, true, false),
-    ] {
+    for (level, is_rollback, is_reused) in
+        [(Level::NEWEST, true, true), (Level::NEWEST, false, false), (Level::SHARDS, true, false)]
+    {
         let mut stage = Stage::with(Setup { spares: 1, level, ..Setup::scripted(1) });
         let old = stage.followers()[0];
         let plan = stage.plan(&[stage.replace(old, 3)]);
@@ -192,7 +190,8 @@ fn of_two_plans_for_one_epoch_one_is_taken() {
 #[test]
 fn a_plan_that_met_a_damaged_copy_goes_on_when_the_copy_is_replaced() {
     // The copy of a node that stays, or of the one that is replaced: it votes no more, but may be wanted again.
-    for (level, is_going) in [(Level::FIRST, false), (Level::NEWEST, false), (Level::NEWEST, true)]
+    for (level, is_going) in
+        [(Level::INITIAL, false), (Level::NEWEST, false), (Level::NEWEST, true)]
     {
         let mut stage = Stage::with(Setup { level, founders: 3, spares: 1, ..Setup::scripted(1) });
         let leader = stage.leader();

@@ -490,7 +490,7 @@ fn a_state_with_plans_keeps_its_bytes() {
     let mut log = Log::new(3);
     let plan = log.plan(&[log.replace(1, 11)]);
     log.serve(plan);
-    (log.state.level, log.state.settings.copy) = (Level::FIRST, Default::default());
+    (log.state.level, log.state.settings.copy) = (Level::INITIAL, Default::default());
     let bytes = codec::encode(&log.state);
     assert_eq!(codec::decode::<ClusterState>(&bytes).unwrap(), log.state);
     // A change here is a change of the stored format: it needs a new version of it.

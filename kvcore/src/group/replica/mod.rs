@@ -170,7 +170,7 @@ impl<R> Replica<R> {
     pub fn submit(&mut self, work: Work, reply: Option<R>, turn: &mut Turn<'_, R>) {
         if let Work::Cluster(command) = &work
             && command.since()
-                > self.machine.cluster_state().map_or(Level::FIRST, |state| state.level)
+                > self.machine.cluster_state().map_or(Level::INITIAL, |state| state.level)
             && self.raft.is_leader()
             && self.raft.may_serve(turn)
         {

@@ -100,7 +100,7 @@ impl<R> Replica<R> {
             verification: self.verifier.last().cloned(),
             gone: gone.iter().copied().filter(|id| !configuration.contains(*id)).collect(),
             installations: self.verifier.installations(),
-            is_mismatch_known: turn.level >= Level::FAILURE_ISOLATION
+            is_mismatch_known: turn.level >= Level::GATE_REUSE
                 && self.verifier.difference(&self.raft).is_some(),
         }
     }

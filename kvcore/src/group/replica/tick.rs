@@ -79,7 +79,7 @@ impl<R> Replica<R> {
     pub(super) fn is_at_rest(&self, turn: &Turn<'_, R>) -> bool {
         let inner = &self.raft.raw.raft;
         let last = inner.raft_log.last_index();
-        turn.level >= Level::THIRD
+        turn.level >= Level::BATCHED_HEARTBEATS
             && inner.state == StateRole::Leader
             && !turn.muted
             && inner.raft_log.committed == last

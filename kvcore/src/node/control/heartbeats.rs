@@ -52,7 +52,7 @@ impl<R> Control<R> {
             Pressure::of(Limit::ApplyBacklog, unapplied, turn.settings.unapplied_bytes_max);
         if let Some(load) = turn.flow.measure(backlog, turn.now) {
             turn.effects.push(Effect::LoadChanged(load));
-            if turn.level >= Level::SEVENTH {
+            if turn.level >= Level::FLOW_CONTROL {
                 self.next_heartbeat = turn.now;
             }
         }
@@ -85,7 +85,7 @@ impl<R> Control<R> {
     pub fn send_heartbeats(&mut self, led: LedPartitions, turn: &mut Turn<'_, R>) {
         let Some(view) = self.host.view.clone() else { return };
         self.next_heartbeat = turn.now + heartbeat_interval(&view, turn);
-        let tells_more = view.level >= Level::SECOND || turn.faults.level_ignored();
+        let tells_more = view.level >= Level::DISK_REPORTS || turn.faults.level_ignored();
         self.announced = view.revision;
         let disk_ok = !turn.is_disk_stalled;
         let mut load = turn.flow.here();
@@ -101,10 +101,10 @@ impl<R> Control<R> {
             misrouted_per_mille: self.misrouted_per_mille,
             room: if tells_more { self.host.peers.rooms.here } else { DiskRoom::Enough },
             clock: ClockSample::default(),
-            load: if view.level >= Level::SEVENTH { load } else { Load::default() },
-            is_voteless: view.level >= Level::EIGHTH
+            load: if view.level >= Level::FLOW_CONTROL { load } else { Load::default() },
+            is_voteless: view.level >= Level::RECOVERY_HISTORY
                 && self.group0().is_some_and(|it| !it.summary().remnant().can_vote()),
-            shards: if view.level >= Level::THIRTEENTH { self.host.shards() } else { Shards::ONE },
+            shards: if view.level >= Level::SHARDS { self.host.shards() } else { Shards::ONE },
             log_pressure: match view.level >= Level::FAILURE_ISOLATION {
                 true => turn.flow.log_space.here(),
                 false => LogPressure::default(),
@@ -146,7 +146,7 @@ impl<R> Control<R> {
 }
 
 fn heartbeat_interval<R>(view: &ClusterState, turn: &Turn<'_, R>) -> Duration {
-    match view.level >= Level::TENTH {
+    match view.level >= Level::SLEEPING_PARTITIONS {
         true => turn.settings.node_heartbeat_among(view.nodes.len()),
         false => turn.settings.node_heartbeat,
     }

@@ -72,7 +72,7 @@ impl<R> Control<R> {
             let (partitions, mut replicas): (Vec<_>, Vec<_>) =
                 left_out.filter(|it| !given_up.contains(it)).unzip();
             // The fence is stored, and sent to peers.
-            if current.level < Level::FAILURE_ISOLATION {
+            if current.level < Level::ACCEPTED_LOSSES {
                 replicas.clear();
             }
             (!partitions.is_empty()).then(|| Fence::LeftOut {
@@ -160,8 +160,10 @@ impl<R> Control<R> {
         let Some(replica) = self.group0() else { return };
         let is_idle = replica.raft.leads_with_authority()
             && replica.raft.log().progress.applied.index == replica.raft.log().last();
-        let Some(state) =
-            replica.machine.cluster_state().filter(|it| is_idle && it.level >= Level::EIGHTH)
+        let Some(state) = replica
+            .machine
+            .cluster_state()
+            .filter(|it| is_idle && it.level >= Level::RECOVERY_HISTORY)
         else {
             return;
         };

@@ -129,7 +129,7 @@ impl<R> Control<R> {
     /// What time it is for group 0, in unix milliseconds: by the median of its voters' clocks, or as it was known
     /// before until most of them have been heard.
     pub fn cluster_ms(&self, clocks: &Clocks, now: Time) -> u64 {
-        match self.host.view.as_ref().filter(|view| view.level >= Level::SECOND) {
+        match self.host.view.as_ref().filter(|view| view.level >= Level::CLUSTER_CLOCK) {
             Some(view) => {
                 let voters = view.group0.iter().map(|member| member.node);
                 let known = clocks.median_ms(self.host.node, voters, 0, now);

@@ -26,7 +26,7 @@ impl<R> Control<R> {
         let is_led = leader.is_some() || self.has_group0_majority(turn.now);
         let known = replica.and_then(|it| it.machine.last_cluster_state(&it.raft));
         let newest = self.host.view.clone().into_iter().chain(known).max_by_key(|it| it.revision);
-        let Some(state) = newest.filter(|it| !is_led && it.level >= Level::SECOND) else {
+        let Some(state) = newest.filter(|it| !is_led && it.level >= Level::REPAIRS) else {
             turn.reply(reply, Reply::Refused(Refusal::NotNow));
             return;
         };

@@ -150,7 +150,7 @@ impl<R> Control<R> {
             return;
         };
         let changes = turn.view_changes.between(known, view.revision);
-        let message = match changes.filter(|_| view.level >= Level::THIRD) {
+        let message = match changes.filter(|_| view.level >= Level::VIEW_DELTAS) {
             Some(changes) => {
                 PeerMessage::ViewChanges { changes, checksum: self.view_record.checksum(&view) }
             }

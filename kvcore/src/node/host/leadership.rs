@@ -24,7 +24,7 @@ impl<R> Host<R> {
         let leave_all = self.is_handing_over || turn.is_disk_stalled;
         // Below that level the others do not say whether they would do any better.
         let is_behind = turn.flow.hands_over(turn.now)
-            && (turn.level >= Level::SEVENTH || turn.flow.store == Pressure::STALLED);
+            && (turn.level >= Level::FLOW_CONTROL || turn.flow.store == Pressure::STALLED);
         let is_spared = self.is_spared(self.node) || is_behind;
         let all: Vec<GroupId>;
         let groups = if leave_all || is_spared {
@@ -114,6 +114,7 @@ impl<R> Host<R> {
     fn is_spared(&self, node: NodeId) -> bool {
         let in_maintenance = |view: &Arc<ClusterState>| view.maintenance.contains(&node);
         self.view.as_ref().is_some_and(in_maintenance)
-            || (self.level() >= Level::SECOND && self.peers.rooms.of(node) != DiskRoom::Enough)
+            || (self.level() >= Level::DISK_REPORTS
+                && self.peers.rooms.of(node) != DiskRoom::Enough)
     }
 }

@@ -219,7 +219,7 @@ impl<R> Host<R> {
 
     /// The feature level in force.
     pub fn level(&self) -> Level {
-        self.view.as_ref().map_or(Level::FIRST, |view| view.level)
+        self.view.as_ref().map_or(Level::INITIAL, |view| view.level)
     }
 
     /// The revision of the current view; 0 without one.

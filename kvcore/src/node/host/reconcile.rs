@@ -303,7 +303,9 @@ impl<R> Host<R> {
                 self.replica_destroyed(group, replica);
             }
         } else {
-            if let Some(leader) = self.replicas.get(group).filter(|_| turn.level >= Level::EIGHTH) {
+            if let Some(leader) =
+                self.replicas.get(group).filter(|_| turn.level >= Level::LOG_COMPARISON)
+            {
                 leader.outline_requested(node, replica, turn);
             }
             let message = PeerMessage::Destroy { group, replica, index };

@@ -257,7 +257,7 @@ impl<R> Host<R> {
     /// Before the tick of the replicas that are awake: wakes what is due, and sends heartbeats.
     pub fn tick_sleep(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
         let here = self.shard();
-        if turn.level < if here == 0 { Level::TENTH } else { Level::THIRTEENTH } {
+        if turn.level < if here == 0 { Level::SLEEPING_PARTITIONS } else { Level::SHARDS } {
             return;
         }
         let ticks = usize::from(ticks > 0 && !self.is_barred(self.node));

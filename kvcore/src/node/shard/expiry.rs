@@ -27,7 +27,7 @@ impl Default for ExpiryRound {
 impl ExpiryRound {
     /// Looks for what has expired in the partitions that are led here, one after another.
     pub fn tick<R>(&mut self, host: &mut Host<R>, turn: &mut Turn<'_, R>) {
-        if turn.level < Level::THIRD {
+        if turn.level < Level::TTL_AND_BATCHES {
             return;
         }
         let all = host.replicas.awake_after(self.last);

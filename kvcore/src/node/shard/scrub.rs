@@ -38,7 +38,7 @@ impl Scrubber {
         now_ms: u64,
         turn: &mut Turn<'_, R>,
     ) {
-        let Some(view) = host.view.clone().filter(|view| view.level >= Level::THIRD) else {
+        let Some(view) = host.view.clone().filter(|view| view.level >= Level::SCRUBS) else {
             return;
         };
         let ordered_ms = view.scrub_ordered_ms;

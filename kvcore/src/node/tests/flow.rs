@@ -97,7 +97,7 @@ fn a_leader_whose_pressure_rises_fast_hands_over_before_it_rejects_a_write() {
 
 #[test]
 fn before_the_upgrade_is_finished_a_leader_goes_by_its_own_pressure_and_names_no_limit() {
-    let (mut trio, leader, _) = settled(Level::SIXTH);
+    let (mut trio, leader, _) = settled(Level::OVERLAPPING_PLAN_RECOVERY);
     press(&mut trio, leader, 1000);
     assert_eq!(write(&mut trio, leader, "k", "v"), Reply::Refused(Refusal::Overloaded));
 }

@@ -116,8 +116,8 @@ fn a_follower_that_drops_a_few_appends_needs_no_snapshot_even_without_a_log_budg
 
 #[test]
 fn before_the_upgrade_is_finished_a_leader_goes_by_its_own_disk() {
-    assert!(log_after_an_outage(Level::THIRTEENTH, |leader, _| Some(leader)) < 1 << 20);
-    assert!(log_after_an_outage(Level::THIRTEENTH, |_, follower| Some(follower)) > 4 << 20);
+    assert!(log_after_an_outage(Level::SHARDS, |leader, _| Some(leader)) < 1 << 20);
+    assert!(log_after_an_outage(Level::SHARDS, |_, follower| Some(follower)) > 4 << 20);
 }
 
 #[test]

@@ -384,7 +384,7 @@ fn quotes_around_a_name_do_not_matter_also_across_the_upgrade() {
             let mut partition = Partition::default();
             for (name, is_upgraded) in [first, retry] {
                 let command = command(name, is_upgraded, is_batch);
-                assert_eq!(command.since() == crate::Level::TWELFTH, is_upgraded);
+                assert_eq!(command.since() == crate::Level::UNQUOTED_IDEMPOTENCY_KEYS, is_upgraded);
                 partition.apply(command);
             }
             assert_eq!(partition.value("n").as_deref(), Some("1"), "{first:?} {retry:?}");

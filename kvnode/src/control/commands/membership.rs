@@ -63,7 +63,7 @@ pub(crate) async fn order(
 ) -> Result<ClusterOutcome, CommandError> {
     let state = service.view().map(|view| (view.state.level, view.state.revision));
     let outcome = match state {
-        Some((level, known)) if level >= Level::FAILURE_ISOLATION => {
+        Some((level, known)) if level >= Level::IDEMPOTENT_COMMANDS => {
             let command = command.once(CommandId(rand::random()), known);
             send_with_retries(service, command, deadline).await?
         }
@@ -141,7 +141,7 @@ mod tests {
 
     #[tokio::test]
     async fn below_level_14_an_unknown_outcome_is_not_retried() {
-        let (cleared, staged) = clear_and_stage(Level::THIRTEENTH).await;
+        let (cleared, staged) = clear_and_stage(Level::SHARDS).await;
         assert!(matches!(cleared, Err(CommandError::Request(RequestError::OutcomeUnknown))));
         assert_eq!(staged, 1);
     }

@@ -106,7 +106,7 @@ pub async fn restore(
     Params(RestoreParams { above }): Params<RestoreParams>,
     request: Request,
 ) -> Result<StatusCode, Refusal> {
-    app.require_level(Level::FIFTH, "restoring a backup")?;
+    app.require_level(Level::BACKUPS_AND_MIRRORS, "restoring a backup")?;
     if Version(above) > Version::RAISED_MAX {
         let detail = format!("`above` must be at most {}", Version::RAISED_MAX);
         return Err(refuse(ProblemCode::MalformedRequest, detail));

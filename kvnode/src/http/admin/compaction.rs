@@ -60,11 +60,11 @@ async fn call_nodes(
     call: CompactionCall,
     deadline: Instant,
 ) -> Result<CompactionStatus, Refusal> {
-    if app.require_level(Level::SEVENTH, "").is_err() {
+    if app.require_level(Level::MANUAL_COMPACTION, "").is_err() {
         // This node may not have heard yet that the upgrade was finished a moment ago.
         app.admin().newest_view().await;
     }
-    app.require_level(Level::SEVENTH, "compacting on demand")?;
+    app.require_level(Level::MANUAL_COMPACTION, "compacting on demand")?;
     let nodes = select(app, names)?;
     let now = Instant::now();
     let deadline = now + PEER_TIMEOUT.min(deadline.saturating_duration_since(now) / 2);

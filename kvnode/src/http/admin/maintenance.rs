@@ -50,7 +50,7 @@ pub async fn set_read_only(
     Deadline(deadline): Deadline,
     Json(ReadOnlyRequest { on, for_ms }): Json<ReadOnlyRequest>,
 ) -> Result<Json<ReadOnlyAnswer>, Refusal> {
-    app.require_level(Level::FIFTH, "making a cluster read-only")?;
+    app.require_level(Level::BACKUPS_AND_MIRRORS, "making a cluster read-only")?;
     let millis = if on { for_ms.unwrap_or(u64::MAX) } else { 0 };
     let set = app.admin().set_read_only(millis, deadline).await;
     let versions = set.map_err(|error| {

@@ -239,7 +239,7 @@ async fn in_turn(
             results.extend(reads.into_iter().map(unread));
             ops = writes;
         }
-        let (places, writes) = next_run(&mut ops, knows_fourth(app));
+        let (places, writes) = next_run(&mut ops, supports_write_series(app));
         let told = match (open, &writes[..]) {
             (_, []) => {
                 room.release(bytes);
@@ -279,9 +279,9 @@ fn next_run(ops: &mut VecDeque<(usize, Write)>, may_share: bool) -> (Vec<usize>,
     run
 }
 
-/// Whether the cluster has reached feature level 4.
-fn knows_fourth(app: &App) -> bool {
-    app.service().view().is_some_and(|view| view.state.level >= Level::FOURTH)
+/// Whether every node can apply a [`Command::Series`], and keeps a separate idempotency record for an atomic batch.
+fn supports_write_series(app: &App) -> bool {
+    app.service().view().is_some_and(|view| view.state.level >= Level::WRITE_SERIES)
 }
 
 /// Bytes of writes that a batch has under way at a time. Every node takes as many if nobody else writes, however slow
@@ -462,7 +462,7 @@ async fn together(
     require_writes(app, "an atomic batch")?;
     let Some(first) = writes.first_mut() else { return Ok((Ok(Vec::new()), false)) };
     // Older nodes would look for it elsewhere.
-    if let Some(once) = first.once.as_mut().filter(|_| knows_fourth(app)) {
+    if let Some(once) = first.once.as_mut().filter(|_| supports_write_series(app)) {
         once.place = Once::WHOLE_BATCH;
     }
     let first = &writes[0];

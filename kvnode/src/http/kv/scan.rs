@@ -90,7 +90,7 @@ pub async fn scan(
     extensions: Extensions,
     Params(params): Params<ScanParams>,
 ) -> Result<Response, Refusal> {
-    app.require_level(Level::FOURTH, "listing keys")?;
+    app.require_level(Level::SCANS, "listing keys")?;
     let keys_max = params.limit.unwrap_or(PAGE_KEYS_DEFAULT);
     if !(1..=PAGE_KEYS_MAX).contains(&keys_max) {
         let detail = format!("`limit` must be between 1 and {PAGE_KEYS_MAX}");
@@ -107,7 +107,7 @@ pub async fn scan(
     };
     caller.require(Need::Read(&range.prefix))?;
     if range.reverse || range.before.is_some() {
-        app.require_level(Level::FAILURE_ISOLATION, "a scan with `reverse` or `before`")?;
+        app.require_level(Level::RANGE_SCANS, "a scan with `reverse` or `before`")?;
     }
     let skipped = params.skip_partitions.as_deref().map(partitions_of).transpose()?;
     let skipped = skipped.unwrap_or_default();

@@ -212,7 +212,7 @@ async fn begin(
     Wanted { interest, token, values }: Wanted,
     extensions: &Extensions,
 ) -> Result<Response, Refusal> {
-    let needed = if interest.all { Level::FIFTH } else { Level::FOURTH };
+    let needed = if interest.all { Level::TOUCH_EVENTS } else { Level::WATCHES_AND_TOKENS };
     app.require_level(needed, "watching for changes")?;
     let from = token.map(|token| Position::decode(&token).ok_or_else(no_token)).transpose()?;
     let Some(place) = app.quotas_of(extensions).watchers.take(1) else {

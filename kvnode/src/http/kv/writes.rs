@@ -17,7 +17,7 @@ const WINDOW_SECONDS: u64 = 600;
 
 /// Refuses what older nodes of this cluster could not read.
 pub fn require_writes(app: &App, what: &str) -> Result<(), Refusal> {
-    app.require_level(Level::THIRD, what)
+    app.require_level(Level::TTL_AND_BATCHES, what)
 }
 
 /// What makes a write recognisable, if its sender wants that.
@@ -54,7 +54,10 @@ pub fn once_of(app: &App, headers: &HeaderMap) -> Result<Option<Once>, Refusal> 
         return Err(refuse(ProblemCode::MalformedRequest, detail));
     }
     require_writes(app, "the header `Idempotency-Key`")?;
-    let is_upgraded = app.service().view().is_some_and(|view| view.state.level >= Level::TWELFTH);
+    let is_upgraded = app
+        .service()
+        .view()
+        .is_some_and(|view| view.state.level >= Level::UNQUOTED_IDEMPOTENCY_KEYS);
     Ok(Some(if is_upgraded { once.in_any_spelling() } else { once }))
 }
 

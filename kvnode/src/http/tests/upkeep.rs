@@ -15,7 +15,7 @@ const JSON: &str = "Content-Type: application/json\r\n";
 async fn an_upgrade_is_finished_although_the_last_node_was_restarted_a_moment_ago() {
     let server = TestServer::founded().await;
     let mut state = (*first_view().state).clone();
-    state.level = Level::FIRST;
+    state.level = Level::INITIAL;
     server.backend().publish_state(state.into());
 
     server.backend().asked_in_vain.store(2, Ordering::Relaxed);
@@ -40,7 +40,7 @@ async fn compactions_need_feature_level_7() {
     const START: &str = "POST /v1/admin/compaction";
     let server = TestServer::founded().await;
     let mut state = (*first_view().state).clone();
-    state.level = Level::SIXTH;
+    state.level = Level::OVERLAPPING_PLAN_RECOVERY;
     server.backend().publish_state(state.into());
     for (call, body) in [(START, &b"{}"[..]), ("GET /v1/admin/compaction", b"")] {
         let answer = server.connect().await.ask(call, JSON, body).await;

@@ -9,7 +9,7 @@ use crate::transport::frame::{
 };
 
 const SENDER: Sender = Sender {
-    level: Level::FIRST,
+    level: Level::INITIAL,
     cluster: Some(ClusterId(0x0102_0304)),
     node: NodeId::from_u128(0x0a0b),
     epoch: Epoch::new(7),

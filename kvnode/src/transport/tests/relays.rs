@@ -72,7 +72,7 @@ async fn a_third_node_relays_until_the_direct_way_is_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_relayed_before_the_upgrade_is_finished() {
-    let cut = cut(None, Level::EIGHTH).await;
+    let cut = cut(None, Level::FENCING).await;
     cut.one.send(cut.two.local.id(), message());
     wait_for("the failure", || !cut.one.troubles().is_empty()).await;
     assert_eq!(cut.two.message_count(), 0);

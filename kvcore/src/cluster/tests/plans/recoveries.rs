@@ -170,7 +170,7 @@ fn a_cluster_state_that_goes_on_from_one_node_is_newer_than_whatever_else_was_de
 /// The voters may be n1, n2 and n3; n11, n2 and n3; or n11, n12 and n3. Only those in the middle have lost their majority.
 #[test]
 fn a_partition_that_is_stuck_between_the_swaps_of_two_plans_can_be_recovered() {
-    for level in [Level::FIFTH, Level::SIXTH] {
+    for level in [Level::BACKUPS_AND_MIRRORS, Level::OVERLAPPING_PLAN_RECOVERY] {
         let mut log = Log::new(3);
         log.state.level = level;
         let repair = Change::ReplaceLost { old: id(2), new: log.spec(12) };
@@ -182,7 +182,11 @@ fn a_partition_that_is_stuck_between_the_swaps_of_two_plans_can_be_recovered() {
         log.set_health(11, Health::Down);
         let all = log.state.ring.partition_bits().partitions().collect();
         let outcome = log.give(recover(&[2, 11], &survivors(&log.state, &all)));
-        assert_eq!(outcome == done(), level == Level::SIXTH, "{level}: {outcome:?}");
+        assert_eq!(
+            outcome == done(),
+            level == Level::OVERLAPPING_PLAN_RECOVERY,
+            "{level}: {outcome:?}"
+        );
     }
 }
 

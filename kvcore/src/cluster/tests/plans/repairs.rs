@@ -46,10 +46,10 @@ fn one_node_that_has_been_down_for_long_is_given_up_at_a_time_and_never_a_zone()
     let both = BTreeSet::from([id(4), id(5)]);
     assert_eq!(overdue(&log.state, &six), Some((both, Ok(()))), "the repair waits for it in vain");
     let second = log.automatic(&[Change::Remove(id(4)), Change::Remove(id(5))]);
-    log.state.level = Level::EIGHTH;
+    log.state.level = Level::FENCING;
     let refused = log.apply(second.clone());
     assert!(matches!(refused, ClusterOutcome::Refused(ClusterRefusal::PlanUnderWay { .. })));
-    log.state.level = Level::NINTH;
+    log.state.level = Level::RELAYS;
     assert!(matches!(log.apply(second), ClusterOutcome::Planned(_)));
 }
 
@@ -190,7 +190,7 @@ fn a_copy_that_is_retired_has_no_place_although_the_move_that_brought_it_is_stil
 
 #[test]
 fn nodes_are_not_barred_that_a_swap_may_have_made_a_majority() {
-    for level in [Level::FIFTH, Level::SIXTH] {
+    for level in [Level::BACKUPS_AND_MIRRORS, Level::OVERLAPPING_PLAN_RECOVERY] {
         let mut log = Log::new(3);
         log.state.level = level;
         let both = vec![Change::Remove(id(2)), Change::Remove(id(11))];
@@ -200,7 +200,11 @@ fn nodes_are_not_barred_that_a_swap_may_have_made_a_majority() {
             assert_eq!(log.publish(plan), done());
         }
         for node in [2, 11] {
-            assert_eq!(log.state.is_barred(id(node)), level == Level::FIFTH, "n{node} at {level}");
+            assert_eq!(
+                log.state.is_barred(id(node)),
+                level == Level::BACKUPS_AND_MIRRORS,
+                "n{node} at {level}"
+            );
         }
     }
 }
