@@ -209,20 +209,11 @@ pub fn apply<R: Records>(
     }
     match command {
         Command::Put { key, value, content_type, condition } => {
-            if let Some(current) = refused(state, records, &key, condition)? {
-                return Ok(WriteOutcome::ConditionFailed(current));
-            }
-            let version = state.next_version();
-            events::note(state, records, Change::Put, &key);
-            let record = Record { version, expires_at_ms: None, content_type, value };
-            store(state, records, key, record)?;
-            Ok(WriteOutcome::Put(version))
+            let action = Action::Put { value, content_type, lifetime: Lifetime::Unlimited };
+            apply_plain(state, records, Write { key, action, condition, once: None })
         }
         Command::Delete { key, condition } => {
-            if let Some(current) = refused(state, records, &key, condition)? {
-                return Ok(WriteOutcome::ConditionFailed(current));
-            }
-            delete(state, records, key).map(WriteOutcome::Deleted)
+            apply_plain(state, records, Write { key, action: Action::Delete, condition, once: None })
         }
         Command::Truncate { through } => Ok(WriteOutcome::Truncate(through)),
         Command::Verify => Ok(WriteOutcome::Verify),
@@ -305,6 +296,21 @@ fn restore<R: Records>(
         store(state, records, key, Record { version, expires_at_ms, content_type, value })?;
     }
     Ok(WriteOutcome::Restored(state.version))
+}
+
+/// Applies a [`Command::Put`] or [`Command::Delete`], which are short encodings of a [`Write`]. Their outcomes have short
+/// encodings too, which nodes at any feature level can read.
+fn apply_plain<R: Records>(
+    state: &mut PartitionState,
+    records: &mut R,
+    write: Write,
+) -> Result<WriteOutcome, R::Error> {
+    Ok(match perform(state, records, write)? {
+        WriteResult::Put(version) => WriteOutcome::Put(version),
+        WriteResult::Deleted(version) => WriteOutcome::Deleted(version),
+        WriteResult::ConditionFailed(current) => WriteOutcome::ConditionFailed(current),
+        other => unreachable!("a put or delete cannot result in {other:?}"),
+    })
 }
 
 /// Does one write, unless it is a repetition.
