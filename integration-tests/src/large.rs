@@ -237,7 +237,7 @@ impl Large {
             Effect::Reply { .. }
             | Effect::LoadChanged(_)
             | Effect::Warm { .. }
-            | Effect::Mail { .. }
+            | Effect::ShardMessage { .. }
             | Effect::LeaderChanged { .. }
             | Effect::DropSnapshot { .. }
             | Effect::SweepGeneration { .. }

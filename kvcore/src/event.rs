@@ -14,7 +14,7 @@ use crate::flow::log_space::DiskHeadroom;
 use crate::flow::{Limit, Load, Pressure};
 use crate::identity::{Fence, Incarnation};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
-use crate::mail::Mail;
+use crate::shard_message::ShardMessage;
 use crate::message::{CopyFailure, DiskRoom, Implausible, PeerMessage};
 use crate::partition::{Command, PartitionDigest, PartitionState, RowRead, WriteOutcome};
 use crate::read_gate::ReadGate;
@@ -203,13 +203,8 @@ pub enum Event<R> {
     StorePressure(Pressure),
     /// Hold plans back in one place, or let them go on; only tests do.
     Hold(Option<Hold>),
-    /// What another shard has sent by [`Effect::Mail`].
-    Mail {
-        /// The receiver.
-        shard: ShardId,
-        /// The mail.
-        mail: Mail,
-    },
+    /// A message that another shard has sent with [`Effect::ShardMessage`].
+    ShardMessage { shard: ShardId, message: ShardMessage },
 }
 
 /// Something the shell must do. Effects of one turn are carried out in order, after the turn's
@@ -223,13 +218,8 @@ pub enum Effect<R> {
         /// The message.
         message: PeerMessage,
     },
-    /// Say [`Event::Mail`] to another shard. It must arrive, and in order.
-    Mail {
-        /// The receiver.
-        shard: ShardId,
-        /// The mail.
-        mail: Mail,
-    },
+    /// Deliver [`Event::ShardMessage`] to `shard`, reliably and in order.
+    ShardMessage { shard: ShardId, message: ShardMessage },
     /// Answer whoever asked.
     Reply {
         /// The handle that came with the event.

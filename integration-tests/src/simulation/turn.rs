@@ -127,7 +127,7 @@ impl World {
             // An earlier effect of the turn has ended the process, and with it its connections.
             Effect::Reply { .. } if self.nodes[number].process.is_none() => {}
             Effect::Reply { to, reply, steps: _ } => self.reply(number, to, reply)?,
-            Effect::Mail { shard, mail } => self.tell(number, Event::Mail { shard, mail }),
+            Effect::ShardMessage { shard, message } => self.tell(number, Event::ShardMessage { shard, message }),
             Effect::Sync { sync } => self.start_sync(number, sync),
             Effect::FetchEntries { group, low, high, bytes_max } => {
                 self.counters.fetches += 1;

@@ -10,8 +10,8 @@ use super::disk::DiskWatch;
 use super::election_timeout::ElectionTimeout;
 use super::gauges::Gauges;
 use super::host::{Host, Scope};
-use super::parts::{Parts, Seat};
-use super::post::{Hub, Spoke};
+use super::parts::{Parts, ControlLink};
+use super::remote::{RemoteControl, RemoteShards, ends_pause};
 use super::shard::Shard;
 use crate::clocks::{Clocks, ClusterClock};
 use crate::cluster::{ClusterState, RecentChanges};
@@ -127,17 +127,17 @@ impl<R> Core<R> {
             Host::boot(owner, boot, (&origin, faults), effects)
         };
         let incarnation = provenance.incarnation;
-        let seat = match shard {
-            0 => Seat::Beside(
+        let link = match shard {
+            0 => ControlLink::Local(
                 Box::new(Control::new(host(None), provenance, clock, now)),
-                Hub::new(shards),
+                RemoteShards::new(shards),
             ),
-            _ => Seat::Apart(Spoke::new(clock, provenance.admitted)),
+            _ => ControlLink::Remote(RemoteControl::new(clock, provenance.admitted)),
         };
         let disk = DiskWatch::new(shard, shards, gauges.clone());
         let shard = Shard::new(host(Some(shard)), gauges.clone());
         Self {
-            parts: Parts { seat, shard, disk, gauges, group0_answer: None },
+            parts: Parts { link, shard, disk, gauges, group0_answer: None },
             incarnation,
             next_tick: now + settings.tick,
             raft_tick_passed: Duration::ZERO,
@@ -159,7 +159,7 @@ impl<R> Core<R> {
     /// When [`Core::turn`] wants to be called even if nothing happens.
     #[must_use]
     pub fn next_wake(&self) -> Time {
-        if matches!(&self.parts.seat, Seat::Apart(spoke) if spoke.is_paused()) {
+        if self.parts.shard.is_paused() {
             return self.last_turn + self.settings.tick;
         }
         if self.parts.hosts().any(Host::is_dirty) {
@@ -269,15 +269,12 @@ impl<R> Core<R> {
         effects: &mut Vec<Effect<R>>,
     ) -> Result<(), StoreError> {
         let elapsed = now.since(std::mem::replace(&mut self.last_turn, now));
-        if let Seat::Apart(spoke) = &self.parts.seat
-            && spoke.is_paused()
-            && !spoke.is_fenced
-        {
-            if !events.iter().any(|event| spoke.is_resumed_by(event)) {
+        if self.parts.shard.is_paused() && !self.parts.is_fenced() {
+            if !events.iter().any(ends_pause) {
                 return Ok(());
             }
             // The control's decision comes before all that has waited for it.
-            events.sort_by_key(|event| !matches!(event, Event::Fence | Event::Mail { .. }));
+            events.sort_by_key(|event| !matches!(event, Event::Fence | Event::ShardMessage { .. }));
         }
         if self.parts.is_fenced() {
             events.clear();
@@ -394,19 +391,19 @@ fn follow_timeout<R>(
     turn: &mut Turn<'_, R>,
 ) -> Duration {
     let current = turn.settings.election_timeout;
-    match &mut parts.seat {
-        Seat::Beside(control, hub) => {
+    match &mut parts.link {
+        ControlLink::Local(control, remote_shards) => {
             let view = control.host.view.as_ref();
             let wanted = view.map_or(ELECTION_TIMEOUT, |view| view.settings.election_timeout());
             let timeout = recorded.follow(wanted, elapsed, (&parts.disk, &parts.gauges), turn);
             // Shards that are paused stay so if the node is fenced.
             if !control.is_fenced() {
-                hub.send(timeout, turn);
+                remote_shards.flush(timeout, turn);
             }
             timeout
         }
-        Seat::Apart(spoke) => {
-            let Some((timeout, as_of)) = spoke.timeout.take() else { return current };
+        ControlLink::Remote(control) => {
+            let Some((timeout, as_of)) = control.timeout.take() else { return current };
             let promised_until = if timeout < current { turn.now + current } else { Time::ZERO };
             parts.gauges.show_timeout(as_of, promised_until);
             timeout

@@ -2,12 +2,12 @@
 
 use placement::NodeId;
 
-use super::parts::{Parts, Seat};
+use super::parts::{Parts, ControlLink};
 use crate::configuration::Member;
 use crate::event::{Effect, Event, Refusal, Reply};
 use crate::group::{Replica, Turn, Work};
 use crate::ids::{GroupId, SyncId};
-use crate::mail::Change;
+use crate::shard_message::Change;
 use crate::message::{CopyFailure, GroupHeartbeat, PeerMessage};
 use crate::time::Time;
 
@@ -130,14 +130,14 @@ impl<R> Parts<R> {
                 Some(replica) if group != GroupId::CLUSTER => replica.replace_data(turn),
                 Some(_) | None => {}
             },
-            Event::Mail { shard: _, mail } => self.mail(mail, turn),
+            Event::ShardMessage { shard: _, message } => self.receive(message, turn),
             event => self.control_event(event, turn),
         }
         self.exchange(turn);
     }
 
     fn control_event(&mut self, event: Event<R>, turn: &mut Turn<'_, R>) {
-        let Seat::Beside(control, hub) = &mut self.seat else {
+        let ControlLink::Local(control, remote_shards) = &mut self.link else {
             unreachable!("events for the control go to the first shard");
         };
         match event {
@@ -149,7 +149,7 @@ impl<R> Parts<R> {
             Event::RecoverGroup0 { gone, reply } => control.recover_group0(&gone, reply, turn),
             Event::HandOver => control.announce(Change::HandOver, turn),
             Event::Misrouted { per_mille } => control.misrouted_per_mille = per_mille,
-            Event::WallClock { unix_ms } => hub.is_due |= control.read_clock(unix_ms, turn),
+            Event::WallClock { unix_ms } => remote_shards.is_due |= control.read_clock(unix_ms, turn),
             Event::DiskRoom(room) => {
                 control.announce(Change::DiskRoom(room), turn);
                 turn.rooms = control.host.peers.rooms.clone();
@@ -256,7 +256,7 @@ impl<R> Parts<R> {
     }
 
     fn control_message(&mut self, from: NodeId, message: PeerMessage, turn: &mut Turn<'_, R>) {
-        let Seat::Beside(control, _) = &mut self.seat else {
+        let ControlLink::Local(control, _) = &mut self.link else {
             unreachable!("messages for the control go to the first shard");
         };
         match message {

@@ -1,12 +1,12 @@
-//! The node's core. [`Core`] makes the turns and routes events to two parts that know nothing of each other:
+//! A node's core: an event loop without I/O. [`Core`] runs its turns and routes events to two parts:
 //!
 //! - [`control`] has the replica of group 0, the view, the health of other nodes, the plans and the clocks.
 //! - [`shard`] has the replicas of partitions.
 //!
-//! They talk through the events and effects in [`link`]. Each keeps its replicas in a [`host`].
+//! The parts communicate only through [messages](crate::shard_message). Each keeps its replicas in a [`host`].
 //!
-//! A node with several shards has a [`Core`] for each, on a thread of its own. The first one has the control. The
-//! others reach it by [`post`], and show it their [`gauges`].
+//! A node with several shards has a [`Core`] and a thread for each. The first core has the control. The others exchange
+//! messages with it through [`remote`], and publish their statistics in [`gauges`].
 
 mod control;
 mod core;
@@ -15,9 +15,8 @@ mod dispatch;
 mod election_timeout;
 mod gauges;
 mod host;
-mod link;
 mod parts;
-mod post;
+mod remote;
 mod route;
 mod shard;
 

@@ -6,19 +6,18 @@ use super::control::Control;
 use super::disk::DiskWatch;
 use super::gauges::Gauges;
 use super::host::Host;
-use super::link::{ShardEffect, ShardEvent};
-use super::post::{Hub, Spoke};
+use super::remote::{RemoteControl, RemoteShards, to_control};
 use super::shard::Shard;
 use crate::event::Effect;
 use crate::group::Turn;
 use crate::identity::Incarnation;
 use crate::ids::GroupId;
-use crate::mail::{Letter, Mail};
+use crate::shard_message::{ControlMessage, Payload, ShardMessage, ShardReport};
 use crate::message::PeerMessage;
 
 /// The parts of a core.
 pub(super) struct Parts<R> {
-    pub seat: Seat<R>,
+    pub link: ControlLink<R>,
     pub shard: Shard<R>,
     pub disk: DiskWatch<R>,
     pub gauges: Gauges,
@@ -26,20 +25,20 @@ pub(super) struct Parts<R> {
     pub group0_answer: Option<Effect<R>>,
 }
 
-/// Where a shard runs.
-pub(super) enum Seat<R> {
-    /// On the control's thread.
-    Beside(Box<Control<R>>, Hub),
-    /// On another.
-    Apart(Spoke),
+/// Where the control runs, as seen from a shard.
+pub(super) enum ControlLink<R> {
+    /// On this thread. The shard is the node's first.
+    Local(Box<Control<R>>, RemoteShards),
+    /// On another thread.
+    Remote(RemoteControl),
 }
 
 impl<R> Parts<R> {
     /// The control, if it is in this core.
     pub fn control(&self) -> Option<&Control<R>> {
-        match &self.seat {
-            Seat::Beside(control, _) => Some(control),
-            Seat::Apart(_) => None,
+        match &self.link {
+            ControlLink::Local(control, _) => Some(control),
+            ControlLink::Remote(_) => None,
         }
     }
 
@@ -49,41 +48,41 @@ impl<R> Parts<R> {
     }
 
     pub fn hosts_mut(&mut self) -> impl Iterator<Item = &mut Host<R>> {
-        let group0 = match &mut self.seat {
-            Seat::Beside(control, _) => Some(&mut control.host),
-            Seat::Apart(_) => None,
+        let group0 = match &mut self.link {
+            ControlLink::Local(control, _) => Some(&mut control.host),
+            ControlLink::Remote(_) => None,
         };
         group0.into_iter().chain([&mut self.shard.host])
     }
 
     /// The turn's batch is written.
     pub fn written(&mut self, effects: &mut Vec<Effect<R>>) {
-        if let Seat::Beside(control, _) = &mut self.seat {
+        if let ControlLink::Local(control, _) = &mut self.link {
             control.host.written(&mut self.disk, effects);
         }
         self.shard.host.written(&mut self.disk, effects);
     }
 
     pub fn host(&mut self, group: GroupId) -> &mut Host<R> {
-        match &mut self.seat {
-            Seat::Beside(control, _) if group == GroupId::CLUSTER => &mut control.host,
-            Seat::Beside(..) | Seat::Apart(_) => &mut self.shard.host,
+        match &mut self.link {
+            ControlLink::Local(control, _) if group == GroupId::CLUSTER => &mut control.host,
+            ControlLink::Local(..) | ControlLink::Remote(_) => &mut self.shard.host,
         }
     }
 
     /// Whether the node has stopped taking part in anything.
     pub fn is_fenced(&self) -> bool {
-        match &self.seat {
-            Seat::Beside(control, _) => control.is_fenced(),
-            Seat::Apart(spoke) => spoke.is_fenced,
+        match &self.link {
+            ControlLink::Local(control, _) => control.is_fenced(),
+            ControlLink::Remote(control) => control.is_fenced,
         }
     }
 
     /// The shell has fenced the node.
     pub fn fence(&mut self) {
-        match &mut self.seat {
-            Seat::Beside(control, _) => control.fenced_by_shell(),
-            Seat::Apart(spoke) => spoke.is_fenced = true,
+        match &mut self.link {
+            ControlLink::Local(control, _) => control.fenced_by_shell(),
+            ControlLink::Remote(control) => control.is_fenced = true,
         }
     }
 
@@ -94,100 +93,109 @@ impl<R> Parts<R> {
         incarnation: Incarnation,
         turn: &mut Turn<'_, R>,
     ) {
-        match &mut self.seat {
-            Seat::Beside(control, _) => control.peer_admitted(node, incarnation, turn),
-            Seat::Apart(spoke) => {
-                if let Some(change) = spoke.peer_admitted(node, incarnation) {
-                    self.shard.handle(ShardEvent::Changed(change), turn);
+        match &mut self.link {
+            ControlLink::Local(control, _) => control.peer_admitted(node, incarnation, turn),
+            ControlLink::Remote(control) => {
+                if let Some(change) = control.peer_admitted(node, incarnation) {
+                    self.shard.handle(ControlMessage::Changed(change), turn);
                 }
             }
         }
     }
 
-    /// Takes mail from another shard.
-    pub fn mail(&mut self, Mail(letter): Mail, turn: &mut Turn<'_, R>) {
-        match (&mut self.seat, letter) {
-            (Seat::Apart(spoke), Letter::News(news)) => {
-                spoke.read(&news, turn);
-                for change in &news.changes {
-                    self.shard.handle(ShardEvent::Changed(change.clone()), turn);
+    /// Handles a message from another core thread.
+    pub fn receive(&mut self, ShardMessage(payload): ShardMessage, turn: &mut Turn<'_, R>) {
+        match (&mut self.link, payload) {
+            (ControlLink::Remote(control), Payload::ToShard(update)) => {
+                control.copy_state(&update, turn);
+                for message in &update.messages {
+                    self.shard.handle(message.clone(), turn);
                 }
                 turn.rooms = self.shard.host.peers.rooms.clone();
             }
-            (Seat::Beside(control, _), Letter::Reports(reports)) => {
-                control.handle(ShardEffect::Reports(reports), turn);
-            }
-            (Seat::Beside(_, hub), Letter::Remnants(remnants)) => hub.answered(remnants),
-            (_, letter) => unreachable!("mail for another shard: {letter:?}"),
+            (ControlLink::Local(control, _), Payload::ToControl(report)) => control.handle(report, turn),
+            (_, payload) => unreachable!("a message for another shard: {payload:?}"),
         }
     }
 
-    /// Delivers the control's events to the shards and their effects to the control, until there are none.
+    /// Delivers the control's messages to the shards, until there are none.
     pub fn exchange(&mut self, turn: &mut Turn<'_, R>) {
-        let Seat::Beside(control, hub) = &mut self.seat else { return };
+        let ControlLink::Local(control, remote_shards) = &mut self.link else { return };
         loop {
-            if let Some(mut remnants) = hub.conclude() {
-                remnants.extend(self.shard.remnants());
-                remnants.sort_unstable_by_key(|(partition, _)| *partition);
-                control.handle(ShardEffect::Remnants(remnants), turn);
+            // The local shard cannot pause without pausing the control, so it lists its replicas last.
+            if control.awaits_last_shard()
+                && let Some(report) = self.shard.list_replicas()
+            {
+                control.handle(report, turn);
             }
-            let Some(event) = control.next_for_shard() else { return };
-            match &event {
-                ShardEvent::Changed(change) => hub.forward(change),
-                ShardEvent::RemnantsWanted => hub.inquire(),
-                ShardEvent::Reconcile | ShardEvent::Tick { .. } | ShardEvent::LedWanted => {}
-            }
-            match self.shard.handle(event, turn) {
-                Some(ShardEffect::Led(led)) => {
-                    control.handle(ShardEffect::Led(self.gauges.add_led_apart(led)), turn);
-                }
-                Some(effect) => control.handle(effect, turn),
-                None => {}
-            }
+            let Some(message) = control.next_message() else { return };
+            remote_shards.push(&message);
+            self.shard.handle(message, turn);
         }
     }
 
-    /// Advances the replicas by so many Raft ticks, and does the periodic work.
+    /// Sends a shard's report to the control.
+    fn report(&mut self, report: ShardReport, turn: &mut Turn<'_, R>) {
+        match &mut self.link {
+            ControlLink::Local(control, _) => control.handle(report, turn),
+            ControlLink::Remote(_) => turn.effects.push(to_control(report)),
+        }
+    }
+
+    /// Advances the replicas by `ticks` Raft ticks, and does the periodic work.
     pub fn tick(&mut self, ticks: u128, turn: &mut Turn<'_, R>) {
         self.disk.show_typical(turn.now);
         let stall = turn.settings.scaled(turn.settings.disk_stall);
         turn.is_disk_stalled = self.disk.waiting(turn.now) >= stall;
         turn.is_disk_slow = turn.is_disk_stalled && self.disk.typical(turn.now) >= stall / 4;
         turn.effects.extend(self.group0_answer.take_if(|_| turn.is_pulse));
-        match &mut self.seat {
-            Seat::Beside(control, hub) => {
-                hub.is_due = true;
+
+        // 1. Tick the replicas, and measure their backlog.
+        match &mut self.link {
+            ControlLink::Local(control, remote_shards) => {
+                remote_shards.is_due = true;
                 control.host.tick_replicas(ticks, turn);
                 let backlog = self.shard.tick_replicas(ticks, turn);
                 control.measure_flow(backlog + self.gauges.unapplied_bytes_apart(), turn);
                 control.measure_logs(self.gauges.retained(), turn);
                 control.begin_tick(turn);
-                self.exchange(turn);
-                if let Seat::Beside(control, _) = &mut self.seat {
-                    control.end_tick(turn);
-                }
-                self.exchange(turn);
             }
-            Seat::Apart(spoke) => {
+            ControlLink::Remote(_) => {
                 self.gauges.show_unapplied_bytes(self.shard.tick_replicas(ticks, turn));
-                let reconciled = self.shard.handle(ShardEvent::Reconcile, turn);
-                if let Some(ShardEffect::Reports(reports)) = reconciled {
-                    turn.effects.push(to_control(Letter::Reports(reports)));
+            }
+        }
+        self.exchange(turn);
+
+        // 2. Reconcile the partitions with the view.
+        if let Some(report) = self.shard.reconcile(turn) {
+            self.report(report, turn);
+        }
+
+        // 3. Advance plans, scrubs and expiry, and report on the partitions that this node leads.
+        match &mut self.link {
+            ControlLink::Local(control, _) => {
+                control.end_tick(turn);
+                self.shard.tick(control.cluster_ms(turn.clocks, turn.now), turn);
+                if control.is_heartbeat_due(turn) {
+                    let led = self.gauges.add_led_apart(self.shard.led_partitions(turn.now));
+                    control.send_heartbeats(led, turn);
                 }
-                self.shard
-                    .handle(ShardEvent::Tick { cluster_ms: spoke.clock.unix_ms(turn.now) }, turn);
+            }
+            ControlLink::Remote(control) => {
+                self.shard.tick(control.clock.unix_ms(turn.now), turn);
                 if turn.is_pulse {
                     self.gauges.show_led(self.shard.led_partitions(turn.now));
                 }
             }
         }
+        self.exchange(turn);
     }
 
-    /// What follows from the groups' turns for the node. Returns whether any group was driven.
+    /// Acts on what driving the groups has changed. Returns whether any group was driven.
     pub fn after_drive(&mut self, turn: &mut Turn<'_, R>) -> bool {
         let mut has_moved = false;
-        match &mut self.seat {
-            Seat::Beside(control, _) => {
+        match &mut self.link {
+            ControlLink::Local(control, _) => {
                 let has_group0_moved = control.host.after_drive(turn);
                 has_moved |= self.shard.host.after_drive(turn) || has_group0_moved;
                 if has_group0_moved {
@@ -195,11 +203,9 @@ impl<R> Parts<R> {
                     self.exchange(turn);
                 }
             }
-            Seat::Apart(spoke) => {
+            ControlLink::Remote(_) => {
                 has_moved |= self.shard.host.after_drive(turn);
-                if spoke.take_inquiry() {
-                    turn.effects.push(to_control(Letter::Remnants(self.shard.remnants())));
-                }
+                turn.effects.extend(self.shard.list_replicas().map(to_control));
             }
         }
         self.leave_out_barred(turn.effects);
@@ -223,8 +229,4 @@ impl<R> Parts<R> {
             });
         }
     }
-}
-
-fn to_control<R>(letter: Letter) -> Effect<R> {
-    Effect::Mail { shard: 0, mail: Mail(letter) }
 }

@@ -42,7 +42,7 @@ impl Shards {
             | Event::DataUnreadable { group, .. }
             | Event::ReplaceData { group } => self.of(group),
             Event::Synced { sync } => self.of_sync(sync),
-            Event::ConfirmSleeping { shard, .. } | Event::Mail { shard, .. } => shard,
+            Event::ConfirmSleeping { shard, .. } | Event::ShardMessage { shard, .. } => shard,
             Event::Cluster { .. }
             | Event::AdoptView(_)
             | Event::RecoverGroup0 { .. }

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use kvcore::cluster::ClusterCommand;
 use kvcore::group::{CopyState, GroupSummary};
-use kvcore::mail::Mail;
+use kvcore::shard_message::ShardMessage;
 use kvcore::message::PeerMessage;
 use kvcore::partition::Command;
 use kvcore::report::Vitals;
@@ -214,8 +214,8 @@ impl CoreHandle {
 
     /// Hands over mail from another shard, even to a full queue: shards never wait for each other, and send a few
     /// pieces with each tick.
-    pub(crate) fn post(&self, shard: ShardId, mail: Mail) {
-        self.inbox(shard).put(Input::Event(Event::Mail { shard, mail }), usize::MAX);
+    pub(crate) fn post(&self, shard: ShardId, message: ShardMessage) {
+        self.inbox(shard).put(Input::Event(Event::ShardMessage { shard, message }), usize::MAX);
     }
 
     /// The replicas at a glance; empty if the core has stopped or is overloaded.
@@ -317,7 +317,7 @@ fn into_reply(event: Event<ReplyTo>) -> Option<ReplyTo> {
         | Event::DataUnreadable { .. }
         | Event::ReplaceData { .. }
         | Event::WallClock { .. }
-        | Event::Mail { .. }
+        | Event::ShardMessage { .. }
         | Event::Hold(_) => None,
     }
 }

@@ -98,7 +98,7 @@ impl Executor {
     fn one(&mut self, effect: Effect<ReplyTo>, store: &mut StoreHandle) {
         match effect {
             Effect::Send { to, message } => self.outgoing.entry(to).or_default().push(message),
-            Effect::Mail { shard, mail } => self.core.post(shard, mail),
+            Effect::ShardMessage { shard, message } => self.core.post(shard, message),
             Effect::Reply { to, reply, steps } => {
                 if let Reply::Refused(Refusal::Throttled(limit)) = reply {
                     LoadReport::rejected(limit);

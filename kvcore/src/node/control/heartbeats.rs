@@ -11,7 +11,7 @@ use crate::flow::log_space::{LogPressure, RetainedLogs};
 use crate::flow::{Limit, Load, Pace, Pressure};
 use crate::group::Turn;
 use crate::level::Level;
-use crate::mail::Change;
+use crate::shard_message::Change;
 use crate::message::{ClockSample, DiskRoom, LedPartitions, NodeHeartbeat, PeerMessage};
 use crate::shards::Shards;
 

@@ -15,7 +15,7 @@ use crate::group::Turn;
 use crate::identity::{Fence, Incarnation};
 use crate::ids::ReplicaId;
 use crate::level::Level;
-use crate::mail::Change;
+use crate::shard_message::Change;
 use crate::time::Time;
 
 impl<R> Control<R> {

@@ -10,24 +10,23 @@ mod view_record;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use placement::NodeId;
+use placement::{NodeId, PartitionId};
 
 use self::plans::PlanController;
 use self::view_record::ViewRecord;
 use super::host::Host;
-use super::link::{ShardEffect, ShardEvent};
 use crate::clocks::{Clocks, ClusterClock};
-use crate::cluster::{ClusterCommand, ClusterState, HealthMonitor, ViewChange};
+use crate::cluster::{ClusterCommand, ClusterState, HealthMonitor, Remnant, ViewChange};
 use crate::event::Effect;
 use crate::group::{Replica, Turn, Work};
 use crate::identity::Provenance;
 use crate::ids::{GroupId, Revision};
 use crate::level::Level;
-use crate::mail::Change;
+use crate::shard_message::{Change, ControlMessage, ShardReport};
 use crate::message::{GroupReport, PeerMessage};
 use crate::time::Time;
 
-/// What a node knows and decides of the cluster. It reaches the partitions through [`ShardEvent`]s alone.
+/// A node's knowledge of the cluster, and its decisions about it. It reaches partitions only through [`ControlMessage`]s.
 pub(super) struct Control<R> {
     pub host: Host<R>,
     /// Of a thousand requests, how many were sent to the wrong node.
@@ -36,8 +35,7 @@ pub(super) struct Control<R> {
     is_fenced: bool,
     clock: Arc<ClusterClock>,
     view_record: ViewRecord,
-    /// Views with other recoveries, until the shard has said what they would leave out.
-    unchecked_views: Vec<OfferedView>,
+    recovery_check: Option<RecoveryCheck>,
     /// When a node was asked for a newer view that has not come.
     view_requested_at: Option<Time>,
     next_heartbeat: Time,
@@ -46,7 +44,15 @@ pub(super) struct Control<R> {
     /// On group 0's leader.
     health: Option<HealthMonitor>,
     plans: PlanController,
-    to_shard: VecDeque<ShardEvent>,
+    to_shards: VecDeque<ControlMessage>,
+}
+
+/// Views with different recoveries, which wait until every shard has listed the replicas that they might discard.
+struct RecoveryCheck {
+    views: Vec<OfferedView>,
+    replicas: Vec<(PartitionId, Remnant)>,
+    /// The number of shards that have yet to respond.
+    shards_missing: usize,
 }
 
 /// A view from elsewhere.
@@ -69,38 +75,37 @@ impl<R> Control<R> {
             is_fenced: false,
             clock,
             view_record,
-            unchecked_views: Vec::new(),
+            recovery_check: None,
             view_requested_at: None,
             next_heartbeat: now,
             announced: Revision(0),
             health: None,
             plans: PlanController::default(),
-            to_shard: VecDeque::new(),
+            to_shards: VecDeque::new(),
         }
     }
 
-    /// The next event that waits for the shard.
-    pub fn next_for_shard(&mut self) -> Option<ShardEvent> {
-        self.to_shard.pop_front()
+    /// Takes the next message for the shards.
+    pub fn next_message(&mut self) -> Option<ControlMessage> {
+        self.to_shards.pop_front()
     }
 
-    /// Takes an effect of the shard.
-    pub fn handle(&mut self, effect: ShardEffect, turn: &mut Turn<'_, R>) {
-        match effect {
-            ShardEffect::Reports(reports) => self.send_reports(&reports, turn),
-            ShardEffect::Remnants(remnants) => {
-                for offered in std::mem::take(&mut self.unchecked_views) {
-                    self.consider_view(offered, &remnants, turn);
-                }
-            }
-            ShardEffect::Led(led) => self.send_heartbeats(led, turn),
+    pub fn handle(&mut self, report: ShardReport, turn: &mut Turn<'_, R>) {
+        match report {
+            ShardReport::Moves(reports) => self.send_reports(&reports, turn),
+            ShardReport::Replicas(replicas) => self.replicas_listed(replicas, turn),
         }
+    }
+
+    /// Whether all shards but one have responded to [`ControlMessage::ListReplicas`].
+    pub fn awaits_last_shard(&self) -> bool {
+        self.recovery_check.as_ref().is_some_and(|check| check.shards_missing == 1)
     }
 
     /// Has all replicas of the node follow a change.
     pub fn announce(&mut self, change: Change, turn: &mut Turn<'_, R>) {
         self.host.follow(change.clone(), turn);
-        self.to_shard.push_back(ShardEvent::Changed(change));
+        self.to_shards.push_back(ControlMessage::Changed(change));
     }
 
     /// The periodic work that comes before the shard's.
@@ -110,7 +115,6 @@ impl<R> Control<R> {
         self.record_view(turn);
         self.host.tick_leaderships(turn);
         self.host.reconcile(turn);
-        self.to_shard.push_back(ShardEvent::Reconcile);
     }
 
     /// The periodic work that uses what the shard has just reported.
@@ -120,10 +124,6 @@ impl<R> Control<R> {
             self.propose(command, turn);
         }
         self.overtake_lost_views(turn);
-        self.to_shard.push_back(ShardEvent::Tick { cluster_ms });
-        if self.is_heartbeat_due(turn) {
-            self.to_shard.push_back(ShardEvent::LedWanted);
-        }
     }
 
     /// What time it is for group 0, in unix milliseconds: by the median of its voters' clocks, or as it was known

@@ -4,15 +4,14 @@ use std::sync::Arc;
 
 use placement::{NodeId, PartitionId, SnapshotError};
 
-use super::{Control, OfferedView};
+use super::{Control, OfferedView, RecoveryCheck};
 use crate::cluster::{ClusterState, Remnant, ViewChange, ViewError, changed, check_successor};
 use crate::event::{Alarm, Effect};
 use crate::group::Turn;
 use crate::ids::Revision;
 use crate::level::Level;
-use crate::mail::Change;
+use crate::shard_message::{Change, ControlMessage};
 use crate::message::PeerMessage;
-use crate::node::link::ShardEvent;
 
 impl<R> Control<R> {
     /// Adopts a view that no peer has sent, if it is newer and sound.
@@ -33,16 +32,40 @@ impl<R> Control<R> {
 
     fn receive_view(&mut self, offered: OfferedView, turn: &mut Turn<'_, R>) {
         if self.host.view.as_ref().is_some_and(|view| view.recoveries != offered.view.recoveries) {
-            self.unchecked_views.push(offered);
-            self.to_shard.push_back(ShardEvent::RemnantsWanted);
+            let check = self.recovery_check.get_or_insert_with(|| {
+                self.to_shards.push_back(ControlMessage::ListReplicas);
+                let shards_missing = self.host.shards().get();
+                RecoveryCheck { views: Vec::new(), replicas: Vec::new(), shards_missing }
+            });
+            check.views.push(offered);
         } else {
             self.consider_view(offered, &[], turn);
         }
     }
 
+    /// Records a shard's replicas. After the last shard, decides on the waiting views and resumes the shards.
+    pub(super) fn replicas_listed(
+        &mut self,
+        replicas: Vec<(PartitionId, Remnant)>,
+        turn: &mut Turn<'_, R>,
+    ) {
+        if let Some(check) = &mut self.recovery_check {
+            check.replicas.extend(replicas);
+            check.shards_missing -= 1;
+        }
+        let Some(mut check) = self.recovery_check.take_if(|check| check.shards_missing == 0) else {
+            return;
+        };
+        check.replicas.sort_unstable_by_key(|(partition, _)| *partition);
+        for offered in check.views {
+            self.consider_view(offered, &check.replicas, turn);
+        }
+        self.to_shards.push_back(ControlMessage::Resume);
+    }
+
     /// Adopts a view if its recoveries allow that, given the `remnants` of the replicas here. A node whose view is not
     /// adopted is not asked again immediately.
-    pub(super) fn consider_view(
+    fn consider_view(
         &mut self,
         offered: OfferedView,
         remnants: &[(PartitionId, Remnant)],

@@ -30,7 +30,7 @@ use crate::group::{LogFetches, Machine, Origin, Replica, Turn};
 use crate::identity::Decisions;
 use crate::ids::{Generation, GroupId, LogIndex, ReplicaId, Revision};
 use crate::level::Level;
-use crate::mail::Change;
+use crate::shard_message::Change;
 use crate::message::GroupHeartbeat;
 use crate::read_gate::ReadGate;
 use crate::shards::{ShardId, Shards};

@@ -4,27 +4,33 @@ mod expiry;
 mod recovery;
 mod scrub;
 
-use placement::PartitionId;
-
 use self::expiry::ExpiryRound;
 use self::recovery::Survivors;
 use self::scrub::Scrubber;
 use super::gauges::Gauges;
 use super::host::Host;
-use super::link::{ShardEffect, ShardEvent};
-use crate::cluster::Remnant;
 use crate::group::{Replica, Turn};
-use crate::mail::Change;
+use crate::shard_message::{Change, ControlMessage, ShardReport};
 use crate::message::LedPartitions;
 use crate::time::Time;
 
-/// Some of a node's replicas of partitions. It learns of the rest of the node through [`ShardEvent`]s alone.
+/// A subset of a node's partition replicas. It learns of the rest of the node only through [`ControlMessage`]s.
 pub(super) struct Shard<R> {
     pub host: Host<R>,
     survivors: Survivors,
     scrubber: Scrubber,
     expiry: ExpiryRound,
     gauges: Gauges,
+    state: State,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Running,
+    /// The control is waiting for [`ShardReport::Replicas`].
+    ListRequested,
+    /// The shard has listed its replicas, and handles no events until [`ControlMessage::Resume`].
+    Paused,
 }
 
 impl<R> Shard<R> {
@@ -32,35 +38,40 @@ impl<R> Shard<R> {
         let survivors = host.view.as_ref().map(|view| Survivors::of(view, &host));
         let (survivors, scrubber, expiry) =
             (survivors.unwrap_or_default(), Scrubber::default(), ExpiryRound::default());
-        Self { host, survivors, scrubber, expiry, gauges }
+        Self { host, survivors, scrubber, expiry, gauges, state: State::Running }
     }
 
-    /// Takes an event of the control, and returns what the control has to know in turn.
-    pub fn handle(&mut self, event: ShardEvent, turn: &mut Turn<'_, R>) -> Option<ShardEffect> {
-        match event {
-            ShardEvent::Changed(change) => {
+    pub fn handle(&mut self, message: ControlMessage, turn: &mut Turn<'_, R>) {
+        match message {
+            ControlMessage::Changed(change) => {
                 if let Change::View(view) = &change {
                     self.survivors = Survivors::of(view, &self.host);
                 }
                 self.host.follow(change, turn);
-                None
             }
-            ShardEvent::Reconcile => self.reconcile(turn),
-            ShardEvent::Tick { cluster_ms } => {
-                self.scrubber.tick(&mut self.host, &self.gauges, cluster_ms, turn);
-                self.expiry.tick(&mut self.host, turn);
-                None
-            }
-            // They are taken once the other shards have answered.
-            ShardEvent::RemnantsWanted => None,
-            ShardEvent::LedWanted => Some(ShardEffect::Led(self.led_partitions(turn.now))),
+            ControlMessage::ListReplicas => self.state = State::ListRequested,
+            ControlMessage::Resume => self.state = State::Running,
         }
     }
 
-    /// What a recovery would find of the replicas.
-    pub fn remnants(&self) -> Vec<(PartitionId, Remnant)> {
+    /// Responds to [`ControlMessage::ListReplicas`], if the control is waiting for that. The shard is then paused.
+    pub fn list_replicas(&mut self) -> Option<ShardReport> {
+        if self.state != State::ListRequested {
+            return None;
+        }
+        self.state = State::Paused;
         let remnant = |it: &Replica<R>| Some((it.raft.group.partition()?, it.remnant()));
-        self.host.replicas.iter().filter_map(remnant).collect()
+        Some(ShardReport::Replicas(self.host.replicas.iter().filter_map(remnant).collect()))
+    }
+
+    pub fn is_paused(&self) -> bool {
+        self.state == State::Paused
+    }
+
+    /// Advances scrubs and expiry. `cluster_ms` is the cluster's time, in unix milliseconds.
+    pub fn tick(&mut self, cluster_ms: u64, turn: &mut Turn<'_, R>) {
+        self.scrubber.tick(&mut self.host, &self.gauges, cluster_ms, turn);
+        self.expiry.tick(&mut self.host, turn);
     }
 
     /// Advances the replicas by so many ticks, and sends the learners what is due. Returns the bytes of the committed
@@ -81,12 +92,13 @@ impl<R> Shard<R> {
         self.host.unapplied_bytes()
     }
 
-    fn reconcile(&mut self, turn: &mut Turn<'_, R>) -> Option<ShardEffect> {
+    /// Brings leaderships and configurations in line with the view, and reports the progress of moves.
+    pub fn reconcile(&mut self, turn: &mut Turn<'_, R>) -> Option<ShardReport> {
         self.host.tick_leaderships(turn);
         let view = self.host.view.clone()?;
         self.survivors.recover(&mut self.host, &view, turn);
         let reports = self.host.reconcile(turn);
-        (!reports.is_empty()).then_some(ShardEffect::Reports(reports))
+        (!reports.is_empty()).then_some(ShardReport::Moves(reports))
     }
 
     /// How the partitions do that this shard leads.

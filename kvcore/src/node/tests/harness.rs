@@ -444,7 +444,7 @@ impl Trio {
                     None => mail.push_back(answer),
                 }
             }
-            Effect::Mail { .. } => unreachable!("there is one shard"),
+            Effect::ShardMessage { .. } => unreachable!("there is one shard"),
             Effect::Warm { rows, .. } => self.rows_warmed += rows.len(),
             Effect::BuildSnapshot { group } => {
                 mail.push_back((number, Event::SnapshotBuilt { group, snapshot: None }));
