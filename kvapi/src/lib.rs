@@ -7,6 +7,7 @@
 //! - The client retries a write only after an explicit `not_applied`, if no byte was sent, or with
 //!   the same idempotency key, so that it is applied once.
 
+#![warn(missing_docs)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod admin;

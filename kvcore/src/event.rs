@@ -14,10 +14,11 @@ use crate::flow::log_space::DiskHeadroom;
 use crate::flow::{Limit, Load, Pressure};
 use crate::identity::{Fence, Incarnation};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
-use crate::shard_message::ShardMessage;
 use crate::message::{CopyFailure, DiskRoom, Implausible, PeerMessage};
 use crate::partition::{Command, PartitionDigest, PartitionState, RowRead, WriteOutcome};
 use crate::read_gate::ReadGate;
+use crate::rejection::Rejection;
+use crate::shard_message::ShardMessage;
 use crate::shards::ShardId;
 use crate::snapshot::{BuiltSnapshot, SnapshotManifest};
 use crate::storage::{FetchedRow, Prefetch, PrefetchTicket};
@@ -420,36 +421,6 @@ pub enum Alarm {
     },
 }
 
-/// Who leads instead, as far as this node knows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NotLeader {
-    /// The leader's node.
-    pub leader: Option<NodeId>,
-}
-
-/// Why a request was refused; it has changed nothing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum Refusal {
-    /// No replica of the group is on this node.
-    #[error("this node holds no replica of the group")]
-    NoReplica,
-    /// The queue of the group is full.
-    #[error("the group's queue is full")]
-    Overloaded,
-    /// The entry was overwritten by another leader's.
-    #[error("the command was superseded by another leader's entry")]
-    Overwritten,
-    /// Too few of the group's nodes have room on their disks.
-    #[error("the disks of the group's nodes are full")]
-    DiskFull,
-    /// The change or transfer does not fit the state of the group now.
-    #[error("the group's current state does not allow this; try again")]
-    NotNow,
-    /// Flow control: too few of the group's nodes keep up with the writes.
-    #[error("too few nodes keep up with the writes: {0}")]
-    Throttled(Limit),
-}
-
 /// The core's answer to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
@@ -461,10 +432,21 @@ pub enum Reply {
     Cluster(ClusterOutcome),
     /// The configuration change or transfer is done.
     Done,
-    /// Not applied: this node does not lead the group.
-    NotLeader(NotLeader),
     /// Not applied.
-    Refused(Refusal),
+    Refused(Rejection),
     /// The outcome cannot be known here any more.
     Unknown,
+}
+
+impl Reply {
+    /// Converts a reply that the caller did not expect. Unless it is a rejection, the request's outcome is unknown.
+    #[must_use]
+    pub fn into_rejection(self) -> Rejection {
+        match self {
+            Self::Refused(rejection) => rejection,
+            Self::Written(_) | Self::Cluster(_) | Self::Done | Self::Readable | Self::Unknown => {
+                Rejection::OutcomeUnknown
+            }
+        }
+    }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvcore::identity::{Fence, Rejection};
+use kvcore::identity::{Fence, IdentityConflict};
 use kvcore::{Event, Faults, GroupId};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use storage::OpenError;
@@ -93,7 +93,7 @@ impl Failure {
 fn exit_code_of_fence(fence: &Fence, outdated: u8) -> u8 {
     match fence {
         Fence::Barred { .. } => 0,
-        Fence::Rejected { why: Rejection::Outdated, .. } => outdated,
+        Fence::Rejected { why: IdentityConflict::Outdated, .. } => outdated,
         Fence::Rejected { .. } | Fence::LeftOut { .. } | Fence::Rival { .. } => 21,
     }
 }

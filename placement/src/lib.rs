@@ -14,6 +14,8 @@
 //! * A [`RingSnapshot`] that exists has been verified: its bounds, its order and its checksum.
 //! * The owners of a partition are distinct nodes, spread over as many zones as the nodes allow.
 
+#![warn(missing_docs)]
+
 pub mod ids;
 
 pub mod hash;

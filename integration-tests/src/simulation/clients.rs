@@ -14,7 +14,7 @@ use bytes::Bytes;
 use kvcore::partition::{
     Action, Command, Condition, Lifetime, Once, Settled, Write, WriteOutcome, WriteResult,
 };
-use kvcore::{Event, GroupId, Level, NotLeader, Reply, Version};
+use kvcore::{Event, GroupId, Level, Rejection, Reply, Version};
 
 use super::journal;
 use super::profile::{MICROS, MILLIS, SECONDS};
@@ -302,8 +302,8 @@ impl World {
 
     /// A core answered an attempt.
     pub(super) fn answered(&mut self, number: usize, attempt: Attempt, reply: Reply) {
-        let hint = |hint: NotLeader| {
-            hint.leader.and_then(|leader| self.nodes.iter().position(|node| node.id == leader))
+        let hint = |leader: Option<placement::NodeId>| {
+            leader.and_then(|leader| self.nodes.iter().position(|node| node.id == leader))
         };
         let answer = match reply {
             Reply::Written(WriteOutcome::Ticked) => {
@@ -329,7 +329,7 @@ impl World {
                     Err(_) => Answer::Unknown,
                 }
             }
-            Reply::NotLeader(leader) => Answer::NotApplied(hint(leader)),
+            Reply::Refused(Rejection::NotLeader { leader, .. }) => Answer::NotApplied(hint(leader)),
             Reply::Refused(_) => Answer::NotApplied(None),
             Reply::Unknown | Reply::Done | Reply::Cluster(_) => Answer::Unknown,
         };

@@ -127,7 +127,9 @@ impl World {
             // An earlier effect of the turn has ended the process, and with it its connections.
             Effect::Reply { .. } if self.nodes[number].process.is_none() => {}
             Effect::Reply { to, reply, steps: _ } => self.reply(number, to, reply)?,
-            Effect::ShardMessage { shard, message } => self.tell(number, Event::ShardMessage { shard, message }),
+            Effect::ShardMessage { shard, message } => {
+                self.tell(number, Event::ShardMessage { shard, message })
+            }
             Effect::Sync { sync } => self.start_sync(number, sync),
             Effect::FetchEntries { group, low, high, bytes_max } => {
                 self.counters.fetches += 1;
@@ -559,7 +561,7 @@ fn an_append_starts_where_it_says(number: usize, message: &PeerMessage) -> Resul
 fn i8_a_leader_outside_serves_nothing(asked: &Asked, reply: &Reply) -> Result<(), Violation> {
     let served = match reply {
         Reply::Written(_) | Reply::Readable | Reply::Cluster(_) => true,
-        Reply::Done | Reply::NotLeader(_) | Reply::Refused(_) | Reply::Unknown => false,
+        Reply::Done | Reply::Refused(_) | Reply::Unknown => false,
     };
     if !asked.outside || !served {
         return Ok(());

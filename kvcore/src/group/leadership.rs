@@ -14,8 +14,9 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::raft_group::{RANK_MAX, RaftGroup};
 use super::turn::Turn;
-use crate::event::{NotLeader, Refusal, Reply};
+use crate::event::Reply;
 use crate::ids::{ReplicaId, Term};
+use crate::rejection::Rejection;
 use crate::settings::Settings;
 use crate::time::Time;
 
@@ -168,14 +169,14 @@ impl<R> Leadership<R> {
         turn: &mut Turn<'_, R>,
     ) {
         let refusal = if !raft.is_leader() {
-            Some(Reply::NotLeader(NotLeader { leader: raft.leader_node() }))
+            Some(turn.not_leader(raft.leader_node()))
         } else if to == raft.id {
             Some(Reply::Done)
         } else if self.transfer.is_some()
             || !raft.configuration().is_staying_voter(to)
             || !raft.is_active(to)
         {
-            Some(Reply::Refused(Refusal::NotNow))
+            Some(Reply::Refused(Rejection::NotNow))
         } else {
             None
         };
@@ -197,7 +198,7 @@ impl<R> Leadership<R> {
         if overdue && raft.is_leader() {
             raft.raw.raft.abort_leader_transfer();
             let transfer = self.transfer.take().expect("an overdue one exists");
-            turn.reply_all(transfer.reply, &Reply::Refused(Refusal::NotNow));
+            turn.reply_all(transfer.reply, &Reply::Refused(Rejection::NotNow));
         }
     }
 

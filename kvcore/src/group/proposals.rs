@@ -5,9 +5,10 @@ use std::collections::VecDeque;
 use super::raft_group::RaftGroup;
 use super::turn::Turn;
 use crate::cluster::{ClusterCommand, ClusterOutcome};
-use crate::event::{Effect, Refusal, Reply, Steps};
+use crate::event::{Effect, Reply, Steps};
 use crate::ids::{LogIndex, Term};
 use crate::partition::{Command, WriteOutcome};
+use crate::rejection::Rejection;
 use crate::time::Time;
 
 /// Election timeouts after which the clients of an entry that no majority takes are told that its outcome is unknown.
@@ -198,7 +199,7 @@ fn answer<R>(
     turn: &mut Turn<'_, R>,
 ) {
     if proposal.term != term || proposal.index != index {
-        let overwritten = Reply::Refused(Refusal::Overwritten);
+        let overwritten = Reply::Refused(Rejection::Overwritten);
         turn.reply_all(proposal.replies.into_iter().flatten(), &overwritten);
         return;
     }
@@ -214,7 +215,7 @@ fn answer<R>(
                 .get(position)
                 .map_or(Reply::Unknown, |outcome| Reply::Cluster(outcome.clone())),
             Outcomes::Changed => Reply::Done,
-            Outcomes::Nothing => Reply::Refused(Refusal::NotNow),
+            Outcomes::Nothing => Reply::Refused(Rejection::NotNow),
         };
         turn.effects.push(Effect::Reply { to, reply, steps });
     }

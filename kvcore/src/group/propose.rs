@@ -10,11 +10,12 @@ use super::turn::Turn;
 use super::{throttle, truncation};
 use crate::cluster::ClusterCommand;
 use crate::codec;
-use crate::event::{NotLeader, Refusal, Reply};
+use crate::event::Reply;
 use crate::ids::{LogIndex, ReplicaId};
 use crate::level::Level;
 use crate::message::DiskRoom;
 use crate::partition::{Command, Condition, EntryPayload, Room, Stamp, WriteOutcome};
+use crate::rejection::Rejection;
 use crate::time::Time;
 
 /// A truncation joins an entry that has at least one in so many of the bytes at which a log is long.
@@ -90,9 +91,9 @@ impl<R> Proposer<R> {
         turn: &mut Turn<'_, R>,
     ) {
         let refusal = if !raft.is_leader() {
-            Some(Reply::NotLeader(NotLeader { leader: raft.leader_node() }))
+            Some(turn.not_leader(raft.leader_node()))
         } else if !raft.may_serve(turn) {
-            Some(Reply::NotLeader(NotLeader { leader: None }))
+            Some(turn.not_leader(None))
         } else if let Some(refusal) = read_only(raft, &work, turn) {
             Some(refusal)
         } else if let Some(refusal) = room_missing(raft, &work, turn) {
@@ -100,7 +101,7 @@ impl<R> Proposer<R> {
         } else if self.waiting.commands.len() >= turn.settings.proposals_per_group_max
             || (self.proposals.is_stalled() && work.changes_keys())
         {
-            Some(Reply::Refused(Refusal::Overloaded))
+            Some(Reply::Refused(Rejection::Overloaded))
         } else {
             match throttle::admit(raft, &work, turn) {
                 // Later commands leave with the first, and the ones after them wait that much longer.
@@ -111,9 +112,9 @@ impl<R> Proposer<R> {
                 Ok(_) => None,
                 // Nodes of an earlier version could not read which limit it is.
                 Err(_) if turn.level < Level::FLOW_CONTROL => {
-                    Some(Reply::Refused(Refusal::Overloaded))
+                    Some(Reply::Refused(Rejection::Overloaded))
                 }
-                Err(limit) => Some(Reply::Refused(Refusal::Throttled(limit))),
+                Err(limit) => Some(Reply::Refused(Rejection::Throttled(limit))),
             }
         };
         match (refusal, reply) {
@@ -176,7 +177,7 @@ impl<R> Proposer<R> {
                 }
                 Err(_) => {
                     self.truncating = None;
-                    let overloaded = Reply::Refused(Refusal::Overloaded);
+                    let overloaded = Reply::Refused(Rejection::Overloaded);
                     turn.reply_all(replies.into_iter().flatten(), &overloaded);
                 }
             }
@@ -192,7 +193,7 @@ impl<R> Proposer<R> {
 
     /// This replica does not lead: nothing that waits here was proposed.
     pub fn refuse_waiting(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
-        let elsewhere = Reply::NotLeader(NotLeader { leader: raft.leader_node() });
+        let elsewhere = turn.not_leader(raft.leader_node());
         self.truncating = None;
         let waiting = std::mem::take(&mut self.waiting.commands);
         turn.reply_all(waiting.into_iter().filter_map(|(_, reply)| reply), &elsewhere);
@@ -320,17 +321,17 @@ fn room_missing<R>(raft: &RaftGroup, work: &Work, turn: &Turn<'_, R>) -> Option<
     };
     let rooms = &turn.rooms;
     if turn.level < Level::DISK_REPORTS {
-        return (rooms.here > worst).then_some(Reply::Refused(Refusal::DiskFull));
+        return (rooms.here > worst).then_some(Reply::Refused(Rejection::DiskFull));
     }
     let configuration = raft.configuration();
     let has_room =
         |id: &&ReplicaId| configuration.node_of(**id).is_some_and(|node| rooms.of(node) <= worst);
     let voters = &configuration.voters;
     if voters.iter().filter(has_room).count() <= voters.len() / 2 {
-        return Some(Reply::Refused(Refusal::DiskFull));
+        return Some(Reply::Refused(Rejection::DiskFull));
     }
     // Another node is about to lead.
-    (rooms.here == DiskRoom::Full).then_some(Reply::NotLeader(NotLeader { leader: None }))
+    (rooms.here == DiskRoom::Full).then_some(turn.not_leader(None))
 }
 
 #[cfg(test)]

@@ -8,8 +8,9 @@ use raft::eraftpb::Message;
 use super::leadership::{Leadership, promise_in};
 use super::raft_group::RaftGroup;
 use super::turn::Turn;
-use crate::event::{NotLeader, Refusal, Reply};
+use crate::event::Reply;
 use crate::ids::{LogIndex, Term};
+use crate::rejection::Rejection;
 use crate::time::Time;
 
 /// Reads of one group.
@@ -54,9 +55,9 @@ impl<R> Reads<R> {
     pub fn submit(&mut self, raft: &RaftGroup, reply: R, turn: &mut Turn<'_, R>) {
         if !raft.is_leader() || !raft.may_serve(turn) {
             let leader = if raft.is_leader() { None } else { raft.leader_node() };
-            turn.reply(reply, Reply::NotLeader(NotLeader { leader }));
+            turn.reply(reply, turn.not_leader(leader));
         } else if self.waiting.len() >= turn.settings.reads_per_group_max {
-            turn.reply(reply, Reply::Refused(Refusal::Overloaded));
+            turn.reply(reply, Reply::Refused(Rejection::Overloaded));
         } else {
             self.waiting.push(reply);
         }
@@ -165,7 +166,7 @@ impl<R> Reads<R> {
     pub fn refuse(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         self.renewal_wanted = false;
         let leader = if raft.is_leader() { None } else { raft.leader_node() };
-        let elsewhere = Reply::NotLeader(NotLeader { leader });
+        let elsewhere = turn.not_leader(leader);
         let round = self.round.take().map(|round| round.reads).unwrap_or_default();
         let waiting = std::mem::take(&mut self.waiting);
         turn.reply_all(round.into_iter().chain(waiting), &elsewhere);
@@ -174,7 +175,7 @@ impl<R> Reads<R> {
     /// The replica ends.
     pub fn abandon(&mut self, raft: &RaftGroup, turn: &mut Turn<'_, R>) {
         self.refuse(raft, turn);
-        let elsewhere = Reply::NotLeader(NotLeader { leader: None });
+        let elsewhere = turn.not_leader(None);
         for (_, reads) in std::mem::take(&mut self.confirmed) {
             turn.reply_all(reads, &elsewhere);
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use placement::NodeId;
+use placement::{Epoch, NodeId};
 
 use super::heartbeats::Heartbeats;
 use super::learner_mail::LearnerMail;
@@ -17,6 +17,7 @@ use crate::identity::Incarnation;
 use crate::ids::SyncId;
 use crate::level::Level;
 use crate::message::DiskRoom;
+use crate::rejection::Rejection;
 use crate::settings::Settings;
 use crate::storage::{WriteBatch, WriteOp};
 use crate::time::Time;
@@ -127,6 +128,20 @@ impl<R> Turn<'_, R> {
 
     pub fn reply(&mut self, to: R, reply: Reply) {
         self.effects.push(Effect::Reply { to, reply, steps: None });
+    }
+
+    /// The reply of a replica that does not lead its group.
+    pub fn not_leader(&self, leader: Option<NodeId>) -> Reply {
+        Reply::Refused(Rejection::NotLeader { leader, epoch: self.epoch() })
+    }
+
+    /// The reply to a request for a group that has no replica on this node.
+    pub fn no_replica(&self) -> Reply {
+        Reply::Refused(Rejection::NoReplica { epoch: self.epoch() })
+    }
+
+    fn epoch(&self) -> Epoch {
+        self.view.as_ref().map_or(Epoch::ZERO, |view| view.epoch())
     }
 
     pub fn reply_all(&mut self, to: impl IntoIterator<Item = R>, reply: &Reply) {

@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use placement::NodeId;
 use serde::{Deserialize, Serialize};
 
-use super::fence::{Decisions, Fence, Rejection};
+use super::fence::{Decisions, Fence, IdentityConflict};
 use crate::cluster::{ClusterState, Parting, RecoveryName};
 use crate::ids::Incarnation;
 
@@ -116,11 +116,11 @@ fn is_rejection(verdict: Verdict) -> bool {
 }
 
 /// Why `one` must stop, given that at least one of the two rejects the other.
-fn rejection(one: Party<'_>, other: Party<'_>, dialled: bool) -> Option<Rejection> {
+fn rejection(one: Party<'_>, other: Party<'_>, dialled: bool) -> Option<IdentityConflict> {
     let majorities = (one.introduction.has_majority, other.introduction.has_majority);
     let loses = match (one.verdict, other.verdict) {
         // A running predecessor is proof, and so is the word of an admitted peer.
-        (_, Verdict::Twin) => return Some(Rejection::Twin),
+        (_, Verdict::Twin) => return Some(IdentityConflict::Twin),
         (Verdict::Twin, _) | (_, Verdict::Known) => false,
         (Verdict::Known, _) => true,
         // They may belong to two copies of the cluster, in each of which the other is the impostor.
@@ -133,8 +133,8 @@ fn rejection(one: Party<'_>, other: Party<'_>, dialled: bool) -> Option<Rejectio
         },
     };
     loses.then_some(match other.verdict {
-        Verdict::Outdated => Rejection::Outdated,
-        Verdict::Known | Verdict::New | Verdict::Twin => Rejection::Outvoted,
+        Verdict::Outdated => IdentityConflict::Outdated,
+        Verdict::Known | Verdict::New | Verdict::Twin => IdentityConflict::Outvoted,
     })
 }
 

@@ -16,7 +16,7 @@ pub enum Fence {
     /// Another process has this node's identity, or that of one of its peers.
     Rejected {
         /// Why.
-        why: Rejection,
+        why: IdentityConflict,
         /// The incarnation of this node that the peer has admitted.
         admitted: Incarnation,
     },
@@ -46,7 +46,7 @@ pub enum Fence {
 
 /// Why a process is not the node. Stored by position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Rejection {
+pub enum IdentityConflict {
     /// The process that this directory was copied from still runs.
     Twin,
     /// A peer has admitted a start that this directory does not know.

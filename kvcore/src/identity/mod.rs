@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use placement::NodeId;
 
 pub use admission::{Introduction, Meeting, Party, Verdict, has_majority, judge};
-pub use fence::{Decisions, Fence, Rejection};
+pub use fence::{Decisions, Fence, IdentityConflict};
 pub use lineage::Lineage;
 
 pub use crate::ids::Incarnation;

@@ -10,7 +10,7 @@ use super::disk::DiskWatch;
 use super::election_timeout::ElectionTimeout;
 use super::gauges::Gauges;
 use super::host::{Host, Scope};
-use super::parts::{Parts, ControlLink};
+use super::parts::{ControlLink, Parts};
 use super::remote::{RemoteControl, RemoteShards, ends_pause};
 use super::shard::Shard;
 use crate::clocks::{Clocks, ClusterClock};

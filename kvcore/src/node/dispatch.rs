@@ -2,13 +2,14 @@
 
 use placement::NodeId;
 
-use super::parts::{Parts, ControlLink};
+use super::parts::{ControlLink, Parts};
 use crate::configuration::Member;
-use crate::event::{Effect, Event, Refusal, Reply};
+use crate::event::{Effect, Event, Reply};
 use crate::group::{Replica, Turn, Work};
 use crate::ids::{GroupId, SyncId};
-use crate::shard_message::Change;
 use crate::message::{CopyFailure, GroupHeartbeat, PeerMessage};
+use crate::rejection::Rejection;
+use crate::shard_message::Change;
 use crate::time::Time;
 
 impl<R> Parts<R> {
@@ -33,7 +34,7 @@ impl<R> Parts<R> {
             Event::Read { partition, reply } => {
                 match self.touch(GroupId::of_partition(partition)) {
                     Some(replica) => replica.reads.submit(&replica.raft, reply, turn),
-                    None => turn.reply(reply, Reply::Refused(Refusal::NoReplica)),
+                    None => turn.reply(reply, turn.no_replica()),
                 }
             }
             Event::ConfirmSleeping { shard: _, reply } => {
@@ -113,10 +114,10 @@ impl<R> Parts<R> {
                         Some(to) => {
                             replica.leadership.transfer(&mut replica.raft, to, Some(reply), turn)
                         }
-                        None => turn.reply(reply, Reply::Refused(Refusal::NotNow)),
+                        None => turn.reply(reply, Reply::Refused(Rejection::NotNow)),
                     }
                 }
-                None => turn.reply(reply, Reply::Refused(Refusal::NoReplica)),
+                None => turn.reply(reply, turn.no_replica()),
             },
             Event::DataUnreadable { group, reason } => {
                 if let Some(replica) = self.touch(group) {
@@ -149,7 +150,9 @@ impl<R> Parts<R> {
             Event::RecoverGroup0 { gone, reply } => control.recover_group0(&gone, reply, turn),
             Event::HandOver => control.announce(Change::HandOver, turn),
             Event::Misrouted { per_mille } => control.misrouted_per_mille = per_mille,
-            Event::WallClock { unix_ms } => remote_shards.is_due |= control.read_clock(unix_ms, turn),
+            Event::WallClock { unix_ms } => {
+                remote_shards.is_due |= control.read_clock(unix_ms, turn)
+            }
             Event::DiskRoom(room) => {
                 control.announce(Change::DiskRoom(room), turn);
                 turn.rooms = control.host.peers.rooms.clone();
@@ -164,7 +167,7 @@ impl<R> Parts<R> {
     fn submit(&mut self, group: GroupId, work: Work, reply: R, turn: &mut Turn<'_, R>) {
         match self.touch(group) {
             Some(replica) => replica.submit(work, Some(reply), turn),
-            None => turn.reply(reply, Reply::Refused(Refusal::NoReplica)),
+            None => turn.reply(reply, turn.no_replica()),
         }
     }
 

@@ -12,8 +12,8 @@ use crate::event::Effect;
 use crate::group::Turn;
 use crate::identity::Incarnation;
 use crate::ids::GroupId;
-use crate::shard_message::{ControlMessage, Payload, ShardMessage, ShardReport};
 use crate::message::PeerMessage;
+use crate::shard_message::{ControlMessage, Payload, ShardMessage, ShardReport};
 
 /// The parts of a core.
 pub(super) struct Parts<R> {
@@ -113,7 +113,9 @@ impl<R> Parts<R> {
                 }
                 turn.rooms = self.shard.host.peers.rooms.clone();
             }
-            (ControlLink::Local(control, _), Payload::ToControl(report)) => control.handle(report, turn),
+            (ControlLink::Local(control, _), Payload::ToControl(report)) => {
+                control.handle(report, turn)
+            }
             (_, payload) => unreachable!("a message for another shard: {payload:?}"),
         }
     }

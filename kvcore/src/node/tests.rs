@@ -23,12 +23,13 @@ use crate::cluster::{
     ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, Departure, Health, PlanProposal,
     apply,
 };
-use crate::event::{Effect, Event, Refusal, Reply};
+use crate::event::{Effect, Event, Reply};
 use crate::group::Role;
 use crate::ids::{GroupId, Revision, Version};
 use crate::level::Level;
 use crate::message::{DiskRoom, NodeHeartbeat, PeerMessage};
 use crate::partition::{Action, Command, Condition, Write, WriteOutcome};
+use crate::rejection::Rejection;
 
 const PARTITION: PartitionId = PartitionId::new(0);
 
@@ -153,8 +154,10 @@ fn a_follower_refuses_writes_and_names_the_leader() {
     let (mut trio, leader) = with_leader(0);
     let follower = (leader + 1) % 3;
     let reply = write(&mut trio, follower, "k", "v");
-    let Reply::NotLeader(elsewhere) = reply else { panic!("{reply:?}") };
-    assert_eq!(elsewhere.leader, Some(node_id(leader)));
+    let Reply::Refused(Rejection::NotLeader { leader: hint, .. }) = reply else {
+        panic!("{reply:?}")
+    };
+    assert_eq!(hint, Some(node_id(leader)));
 }
 
 #[test]
@@ -350,7 +353,7 @@ fn a_leader_gives_way_when_its_disk_runs_low_and_writes_go_on_while_a_majority_h
     has_room(&mut trio, third, DiskRoom::Low);
     (0..100).for_each(|_| trio.step());
     let leader = trio.run_until("a leader", |trio| trio.leader(group()));
-    assert_eq!(write(&mut trio, leader, "l", "1"), Reply::Refused(Refusal::DiskFull));
+    assert_eq!(write(&mut trio, leader, "l", "1"), Reply::Refused(Rejection::DiskFull));
     assert_eq!(delete(&mut trio, leader, "k"), Reply::Written(WriteOutcome::Deleted(Version(2))));
 
     has_room(&mut trio, third, DiskRoom::Enough);
@@ -447,12 +450,12 @@ fn group_0_is_recovered_only_without_a_majority() {
         trio.ask(number, |reply| Event::RecoverGroup0 { gone, reply })
     };
     for number in 0..3 {
-        assert_eq!(recover(&mut trio, number), Reply::Refused(Refusal::NotNow), "n{number}");
+        assert_eq!(recover(&mut trio, number), Reply::Refused(Rejection::NotNow), "n{number}");
     }
     trio.stop(1);
     (0..300).for_each(|_| trio.step());
     for number in [0, 2] {
-        assert_eq!(recover(&mut trio, number), Reply::Refused(Refusal::NotNow), "n{number}");
+        assert_eq!(recover(&mut trio, number), Reply::Refused(Rejection::NotNow), "n{number}");
     }
     trio.stop(2);
     (0..300).for_each(|_| trio.step());

@@ -212,9 +212,11 @@ pub fn apply<R: Records>(
             let action = Action::Put { value, content_type, lifetime: Lifetime::Unlimited };
             apply_plain(state, records, Write { key, action, condition, once: None })
         }
-        Command::Delete { key, condition } => {
-            apply_plain(state, records, Write { key, action: Action::Delete, condition, once: None })
-        }
+        Command::Delete { key, condition } => apply_plain(
+            state,
+            records,
+            Write { key, action: Action::Delete, condition, once: None },
+        ),
         Command::Truncate { through } => Ok(WriteOutcome::Truncate(through)),
         Command::Verify => Ok(WriteOutcome::Verify),
         Command::Scrub => Ok(WriteOutcome::Scrub),

@@ -8,7 +8,7 @@ use kvcore::cluster::{ClusterState, FOUNDING_REVISION};
 use kvcore::decisions::bootstrap::{
     self, Candidate, Founded, FoundingOptions, FoundingStart, InitError, Membership,
 };
-use kvcore::{ClusterId, Event, Level, Revision};
+use kvcore::{ClusterId, Event, Level, Rejection, Revision};
 use placement::Epoch;
 use storage::{AcceptError, Database, store_failed};
 use tokio::time::{sleep, timeout};
@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use super::seeds::Seeds;
 use crate::core_handle::CoreHandle;
 use crate::identity::local::LocalNode;
-use crate::rpc::messages::{Identity, PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{Identity, PeerAnswer, PeerRequest};
 use crate::runtime::clock;
 use crate::transport::{AddressCallError, ConnectError, Peers};
 
@@ -119,7 +119,7 @@ async fn epoch_at(peers: &Peers, address: &str) -> Result<Epoch, InitError> {
             return Ok(newer.map_or(Epoch::ZERO, |state| state.epoch()));
         }
         // It accepted a cluster and has not come to use it.
-        Ok((_, PeerAnswer::Refused(PeerRefusal::NotInitialised))) => return Ok(Epoch::ZERO),
+        Ok((_, PeerAnswer::Refused(Rejection::NotInitialised))) => return Ok(Epoch::ZERO),
         Ok((_, PeerAnswer::Refused(refusal))) => refusal.to_string(),
         Ok(_) => "unexpected response".to_owned(),
         Err(error) => error.to_string(),
@@ -181,7 +181,7 @@ async fn accept_at(
     };
     let reason = match response {
         Ok((_, PeerAnswer::FoundingAccepted)) => return Ok(()),
-        Ok((_, PeerAnswer::Refused(PeerRefusal::OtherCluster { cluster: theirs }))) => {
+        Ok((_, PeerAnswer::Refused(Rejection::OtherCluster { cluster: theirs }))) => {
             return Err(InitError::OtherCluster { address, theirs, ours: cluster });
         }
         Ok((_, PeerAnswer::Refused(refusal))) => {
@@ -208,11 +208,11 @@ impl Acceptor {
     }
 
     /// Accepts a founding that names this node; durable on return.
-    pub async fn accept_founding(&self, state: ClusterState) -> Result<(), PeerRefusal> {
+    pub async fn accept_founding(&self, state: ClusterState) -> Result<(), Rejection> {
         if let Some(cluster) = self.local.cluster()
             && cluster != state.cluster
         {
-            return Err(PeerRefusal::OtherCluster { cluster });
+            return Err(Rejection::OtherCluster { cluster });
         }
         // The seeds are asked again only if one belonged to another cluster the last time.
         let seed = match self.seeds.last_found() {
@@ -220,7 +220,7 @@ impl Acceptor {
             Some(_) | None => None,
         };
         bootstrap::check_offer(self.local.id(), &state, seed.as_ref())
-            .map_err(|reason| PeerRefusal::BadFounding { reason })?;
+            .map_err(|reason| Rejection::BadFounding { reason })?;
         self.accept(state).await
     }
 
@@ -232,32 +232,30 @@ impl Acceptor {
                 let founding = accepted.filter(|view| view.revision == FOUNDING_REVISION);
                 PeerAnswer::Founding(founding.map(|view| Box::new((*view).clone())))
             }
-            Ok(Err(error)) => {
-                PeerAnswer::Refused(PeerRefusal::Storage { reason: error.to_string() })
-            }
+            Ok(Err(error)) => PeerAnswer::Refused(Rejection::Storage { reason: error.to_string() }),
             Err(interrupted) => {
-                PeerAnswer::Refused(PeerRefusal::Storage { reason: interrupted.to_string() })
+                PeerAnswer::Refused(Rejection::Storage { reason: interrupted.to_string() })
             }
         }
     }
 
     /// Accepts the cluster that let this node in; durable on return.
-    pub async fn accept(&self, state: ClusterState) -> Result<(), PeerRefusal> {
-        state.check().map_err(|error| PeerRefusal::BadFounding { reason: error.to_string() })?;
+    pub async fn accept(&self, state: ClusterState) -> Result<(), Rejection> {
+        state.check().map_err(|error| Rejection::BadFounding { reason: error.to_string() })?;
         let state = Arc::new(state);
         let (database, accepted) = (self.database.clone(), Arc::clone(&state));
         let accept = move || database.accept_cluster(accepted.cluster, &accepted);
         match tokio::task::spawn_blocking(accept).await {
             Ok(Ok(_identity)) => {}
             Ok(Err(AcceptError::OtherCluster { ours, offered: _ })) => {
-                return Err(PeerRefusal::OtherCluster { cluster: ours });
+                return Err(Rejection::OtherCluster { cluster: ours });
             }
             Ok(Err(error @ AcceptError::ForeignView { .. })) => {
-                return Err(PeerRefusal::BadFounding { reason: error.to_string() });
+                return Err(Rejection::BadFounding { reason: error.to_string() });
             }
             Ok(Err(AcceptError::Storage(error))) => store_failed(&error),
             Err(interrupted) => {
-                return Err(PeerRefusal::Storage { reason: interrupted.to_string() });
+                return Err(Rejection::Storage { reason: interrupted.to_string() });
             }
         }
         // In this order: a founder is born from the view that it accepted, and messages of others,

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvcore::Level;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal};
+use kvcore::{Level, Rejection};
 use placement::Epoch;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -15,7 +15,7 @@ use crate::identity::local::LocalNode;
 use crate::observability::alarms::{Alarms, Standing};
 use crate::observability::log_once::LogOnce;
 use crate::router::Router;
-use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::transport::{AddressCallError, Peers};
 use crate::view::View;
 
@@ -258,7 +258,7 @@ impl Registrar {
                     }
                     return self.standing(false);
                 }
-                Ok((_, PeerAnswer::Refused(PeerRefusal::Cluster(refusal)))) => {
+                Ok((_, PeerAnswer::Refused(Rejection::Cluster(refusal)))) => {
                     return RegistrationState::Refused(refusal);
                 }
                 Ok((_, PeerAnswer::Refused(refusal))) => {

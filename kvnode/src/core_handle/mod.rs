@@ -15,13 +15,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use kvcore::cluster::ClusterCommand;
 use kvcore::group::{CopyState, GroupSummary};
-use kvcore::shard_message::ShardMessage;
 use kvcore::message::PeerMessage;
 use kvcore::partition::Command;
 use kvcore::report::Vitals;
-use kvcore::{Event, GroupId, Incarnation, Refusal, ReplicaId, Reply, ShardId, Shards};
+use kvcore::shard_message::ShardMessage;
+use kvcore::{Event, GroupId, Incarnation, Rejection, ReplicaId, Reply, ShardId, Shards};
 use metrics::{Counter, counter};
-use placement::{Epoch, NodeId, PartitionId};
+use placement::{NodeId, PartitionId};
 use tokio::sync::oneshot;
 
 use crate::identity::admission::CoreInbox;
@@ -31,7 +31,6 @@ use crate::runtime::memory::{Memory, Permit, Purpose};
 pub use budget::{Budget, Reservation};
 pub use inbox::Inbox;
 use peer_input::PeerInput;
-pub(crate) use reply::refusal_of;
 pub use reply::{Answered, ReplyTo};
 
 /// Inputs that may wait for a shard.
@@ -165,7 +164,7 @@ impl CoreHandle {
             self.refused.increment(1);
             if let Some(reply) = into_reply(event) {
                 // The epoch matters to answers that name a leader only.
-                reply.answer(Reply::Refused(Refusal::Overloaded), Epoch::ZERO, None);
+                reply.answer(Reply::Refused(Rejection::Overloaded), None);
             }
         });
     }

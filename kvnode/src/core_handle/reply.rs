@@ -1,11 +1,10 @@
 //! Whom the core answers.
 
-use kvcore::{NotLeader, Refusal, Reply};
-use placement::Epoch;
+use kvcore::Reply;
 use tokio::sync::oneshot;
 
 use super::budget::Reservation;
-use crate::rpc::messages::{PeerAnswer, PeerRefusal};
+use crate::rpc::messages::PeerAnswer;
 use crate::rpc::timings::WriteTimings;
 use crate::transport::Answerer;
 
@@ -41,8 +40,8 @@ impl ReplyTo {
         Self { destination: Destination::Peer(answerer), reservation: Some(reservation) }
     }
 
-    /// Answers; `epoch` is the one in force.
-    pub fn answer(self, reply: Reply, epoch: Epoch, spent: Option<WriteTimings>) {
+    /// Delivers the reply, and releases the request's reservation.
+    pub fn answer(self, reply: Reply, spent: Option<WriteTimings>) {
         // Who hears of the end may send the next one at once.
         match self.reservation {
             Some(reservation) if matches!(reply, Reply::Written(_)) => reservation.complete(),
@@ -55,34 +54,18 @@ impl ReplyTo {
                 (Reply::Written(outcome), Some(spent)) => {
                     PeerAnswer::WrittenSlowly { outcome, spent }
                 }
-                (reply, _) => peer_answer(reply, epoch),
+                (reply, _) => peer_answer(reply),
             }),
         }
     }
 }
 
 /// The core's answer as another node understands it.
-fn peer_answer(reply: Reply, epoch: Epoch) -> PeerAnswer {
+fn peer_answer(reply: Reply) -> PeerAnswer {
     match reply {
         Reply::Written(outcome) => PeerAnswer::Written(outcome),
         Reply::Cluster(outcome) => PeerAnswer::Cluster(outcome),
         Reply::Done => PeerAnswer::Transferred,
-        refused => PeerAnswer::Refused(refusal_of(refused, epoch)),
-    }
-}
-
-/// Why the core did not do what it was asked for. Its answer to something else leaves everything open.
-pub(crate) fn refusal_of(reply: Reply, epoch: Epoch) -> PeerRefusal {
-    match reply {
-        Reply::NotLeader(NotLeader { leader }) => PeerRefusal::NotLeader { leader, epoch },
-        Reply::Refused(Refusal::NoReplica) => PeerRefusal::NoReplica { epoch },
-        Reply::Refused(Refusal::Overloaded) => PeerRefusal::Overloaded,
-        Reply::Refused(Refusal::Throttled(limit)) => PeerRefusal::Throttled(limit),
-        Reply::Refused(Refusal::DiskFull) => PeerRefusal::DiskFull,
-        Reply::Refused(Refusal::NotNow) => PeerRefusal::NotNow,
-        Reply::Refused(Refusal::Overwritten) => PeerRefusal::Overwritten,
-        Reply::Written(_) | Reply::Cluster(_) | Reply::Done | Reply::Readable | Reply::Unknown => {
-            PeerRefusal::OutcomeUnknown
-        }
+        refused => PeerAnswer::Refused(refused.into_rejection()),
     }
 }

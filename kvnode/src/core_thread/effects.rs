@@ -7,9 +7,9 @@ use std::collections::HashMap;
 use std::mem::{Discriminant, discriminant};
 use std::sync::Arc;
 
-use kvcore::event::{Alarm, Refusal};
+use kvcore::event::Alarm;
 use kvcore::message::{Implausible, PeerMessage};
-use kvcore::{Effect, GroupId, Level, Reply};
+use kvcore::{Effect, GroupId, Level, Rejection, Reply};
 use metrics::counter;
 use migration::Plan;
 use placement::NodeId;
@@ -87,7 +87,7 @@ impl Executor {
                 self.peers.send(*to, std::mem::take(messages));
             }
         }
-        self.replies.end_turn(self.view.epoch());
+        self.replies.end_turn();
         self.prefetcher.end_turn();
     }
 
@@ -100,7 +100,7 @@ impl Executor {
             Effect::Send { to, message } => self.outgoing.entry(to).or_default().push(message),
             Effect::ShardMessage { shard, message } => self.core.post(shard, message),
             Effect::Reply { to, reply, steps } => {
-                if let Reply::Refused(Refusal::Throttled(limit)) = reply {
+                if let Reply::Refused(Rejection::Throttled(limit)) = reply {
                     LoadReport::rejected(limit);
                 }
                 let spent = steps.and_then(|steps| WriteTimings::of(&steps, clock::now()));

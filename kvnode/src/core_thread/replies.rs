@@ -4,7 +4,6 @@
 //! inside costs neither.
 
 use kvcore::Reply;
-use placement::Epoch;
 use tokio::runtime::Handle;
 
 use crate::core_handle::ReplyTo;
@@ -26,9 +25,9 @@ impl Replies {
         self.waiting.push((to, reply, spent));
     }
 
-    /// Sends the replies; `epoch` is the one in force.
-    pub fn end_turn(&mut self, epoch: Epoch) {
-        let answer = move |(to, reply, spent): (ReplyTo, _, _)| to.answer(reply, epoch, spent);
+    /// Sends the replies.
+    pub fn end_turn(&mut self) {
+        let answer = |(to, reply, spent): (ReplyTo, _, _)| to.answer(reply, spent);
         if self.waiting.len() <= 1 {
             return self.waiting.drain(..).for_each(answer);
         }

@@ -6,7 +6,7 @@ use kvapi::ProblemCode;
 use kvapi::token::Token;
 use kvcore::cluster::{AccessToken, AccessTokenId};
 
-use super::rejection::{Refusal, refuse};
+use super::rejection::{ApiError, refuse};
 use super::state::Frontend;
 use crate::tls::Credentials;
 use crate::view::View;
@@ -49,7 +49,7 @@ impl Caller {
     ///
     /// # Errors
     /// A refusal, if it is not valid.
-    pub async fn of_token(frontend: &Frontend, token: &Token) -> Result<Self, Refusal> {
+    pub async fn of_token(frontend: &Frontend, token: &Token) -> Result<Self, ApiError> {
         match Self::known(frontend, token)? {
             Some(caller) => Ok(caller),
             // Boxed: nearly all are known, and need none of its room.
@@ -58,7 +58,7 @@ impl Caller {
     }
 
     /// Who has a token that this node does not know: it may have been made a moment ago.
-    async fn found_later(frontend: &Frontend, token: &Token) -> Result<Self, Refusal> {
+    async fn found_later(frontend: &Frontend, token: &Token) -> Result<Self, ApiError> {
         frontend.catch_up().await;
         Self::known(frontend, token)?
             .ok_or_else(|| unauthenticated("the token is unknown or was revoked"))
@@ -68,7 +68,7 @@ impl Caller {
     ///
     /// # Errors
     /// A refusal, if it has expired.
-    pub fn known(frontend: &Frontend, token: &Token) -> Result<Option<Self>, Refusal> {
+    pub fn known(frontend: &Frontend, token: &Token) -> Result<Option<Self>, ApiError> {
         let (id, hash) = (AccessTokenId(token.id), token.hash());
         let view = frontend.service().view();
         if let Some(view) = view.as_ref()
@@ -89,7 +89,7 @@ impl Caller {
     ///
     /// # Errors
     /// 401 for somebody who showed nothing, and 403 for others.
-    pub fn require(&self, need: Need<'_>) -> Result<(), Refusal> {
+    pub fn require(&self, need: Need<'_>) -> Result<(), ApiError> {
         let scopes = match self {
             Self::Anybody | Self::Operator => return Ok(()),
             Self::Nobody if need == Need::Nothing => return Ok(()),
@@ -145,6 +145,6 @@ impl Caller {
 }
 
 /// A request without a valid token.
-pub fn unauthenticated(detail: &str) -> Refusal {
+pub fn unauthenticated(detail: &str) -> ApiError {
     refuse(ProblemCode::Unauthenticated, detail)
 }

@@ -13,9 +13,9 @@ use crate::view::View;
 
 /// A refused call. Boxed, since a problem has many fields and refusals are the rare case.
 #[derive(Clone, Debug)]
-pub struct Refusal(Box<Problem>);
+pub struct ApiError(Box<Problem>);
 
-impl Refusal {
+impl ApiError {
     /// The problem.
     #[must_use]
     pub fn into_problem(self) -> Problem {
@@ -23,13 +23,13 @@ impl Refusal {
     }
 }
 
-impl From<Problem> for Refusal {
+impl From<Problem> for ApiError {
     fn from(problem: Problem) -> Self {
         Self(Box::new(problem))
     }
 }
 
-impl Deref for Refusal {
+impl Deref for ApiError {
     type Target = Problem;
 
     fn deref(&self) -> &Problem {
@@ -39,13 +39,13 @@ impl Deref for Refusal {
 
 /// A refusal with its code's defaults.
 #[must_use]
-pub fn refuse(code: ProblemCode, detail: impl Into<String>) -> Refusal {
+pub fn refuse(code: ProblemCode, detail: impl Into<String>) -> ApiError {
     Problem::new(code, detail).into()
 }
 
 /// For every call that needs a cluster before there is one.
 #[must_use]
-pub fn not_initialised() -> Refusal {
+pub fn not_initialised() -> ApiError {
     let problem = Problem::new(
         ProblemCode::ClusterNotInitialised,
         "the cluster is not initialised: run `kvctl init`",
@@ -55,10 +55,10 @@ pub fn not_initialised() -> Refusal {
 
 /// Maps the errors of data requests. The view puts names and addresses to the nodes.
 #[must_use]
-pub fn of_request(error: RequestError, view: Option<&View>) -> Refusal {
+pub fn of_request(error: RequestError, view: Option<&View>) -> ApiError {
     let detail = error.to_string();
     let problem = |code| Problem::new(code, detail.clone());
-    Refusal::from(match error {
+    ApiError::from(match error {
         RequestError::NotInitialised => return not_initialised(),
         RequestError::NotLeader { partition, leader, owners, epoch } => {
             let leader = leader.and_then(|node| status::leader(view?, node));
@@ -100,7 +100,7 @@ pub fn of_request(error: RequestError, view: Option<&View>) -> Refusal {
 
 /// Maps the errors of reading a body.
 #[must_use]
-pub fn of_body(error: BodyError) -> Refusal {
+pub fn of_body(error: BodyError) -> ApiError {
     let code = match error {
         BodyError::TooLarge { bytes_max: _ } => ProblemCode::ValueTooLarge,
         BodyError::Overloaded => ProblemCode::Overloaded,
@@ -112,7 +112,7 @@ pub fn of_body(error: BodyError) -> Refusal {
 
 /// The refusal of a request for which there is no memory.
 #[must_use]
-pub fn too_many() -> Refusal {
+pub fn too_many() -> ApiError {
     let detail = "the response buffer is full (response_buffer_bytes): retry later";
     refuse(ProblemCode::Overloaded, detail)
 }

@@ -10,7 +10,7 @@ use tokio::sync::{Mutex, watch};
 
 use super::limits::ClientLimits;
 use super::quotas::{ClientQuotas, ConnectionQuotas, Quotas, ReadAhead};
-use super::rejection::Refusal;
+use super::rejection::ApiError;
 use crate::observability::metrics::Metrics;
 use crate::runtime::memory::{Memory, Pool, Purpose};
 use crate::service::KeyService;
@@ -118,7 +118,7 @@ impl Frontend {
     ///
     /// # Errors
     /// `not-implemented` if it has not.
-    pub fn require_level(&self, needed: Level, what: &str) -> Result<(), Refusal> {
+    pub fn require_level(&self, needed: Level, what: &str) -> Result<(), ApiError> {
         let level = self.service().view().map_or(Level::NEWEST, |view| view.state.level);
         if level >= needed {
             return Ok(());

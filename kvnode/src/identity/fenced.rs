@@ -5,7 +5,7 @@ use std::path::Path;
 
 use kvapi::moment::utc;
 use kvcore::cluster::RecoveryName;
-use kvcore::identity::{Fence, Incarnation, Rejection};
+use kvcore::identity::{Fence, IdentityConflict, Incarnation};
 use placement::PartitionId;
 use serde::{Deserialize, Serialize};
 use storage::Note;
@@ -26,15 +26,15 @@ impl Fenced {
     pub(crate) fn new(fence: Fence, peer: &str, view: &ViewHandle) -> Self {
         let recovery = |recovery| describe_recovery(recovery, view);
         let reason = match &fence {
-            Fence::Rejected { why: Rejection::Twin, .. } => {
+            Fence::Rejected { why: IdentityConflict::Twin, .. } => {
                 format!(
                     "The data directory is a copy of a node that is still running, so {peer} rejected it"
                 )
             }
-            Fence::Rejected { why: Rejection::Outdated, .. } => format!(
+            Fence::Rejected { why: IdentityConflict::Outdated, .. } => format!(
                 "The data directory is an old copy, or a copy of it has taken its place: {peer} has admitted another start of this node"
             ),
-            Fence::Rejected { why: Rejection::Outvoted, .. } => {
+            Fence::Rejected { why: IdentityConflict::Outvoted, .. } => {
                 format!("This node and {peer} belong to different copies of the cluster")
             }
             Fence::Barred { recovery: it } => {
@@ -76,8 +76,10 @@ impl Fenced {
     pub fn read(directory: &Path) -> io::Result<Option<Self>> {
         match Note::Fenced.read(directory) {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                let fence =
-                    Fence::Rejected { why: Rejection::Outdated, admitted: Incarnation::default() };
+                let fence = Fence::Rejected {
+                    why: IdentityConflict::Outdated,
+                    admitted: Incarnation::default(),
+                };
                 Ok(Some(Self { fence, reason: format!("The reason is unknown, because {error}") }))
             }
             read => read,
@@ -96,10 +98,12 @@ impl Fenced {
         );
         let rejoin = "To rejoin the cluster as a new node, keep this directory and start with a new, empty data directory";
         let advice = match &self.fence {
-            Fence::Rejected { why: Rejection::Twin | Rejection::Outvoted, .. } => format!(
+            Fence::Rejected {
+                why: IdentityConflict::Twin | IdentityConflict::Outvoted, ..
+            } => format!(
                 "To run copied directories as a separate cluster, see `kvnode new-cluster-id --help`. If you are restoring all nodes from snapshots, or this directory is the right one, stop any other copy of it and run {unfence}"
             ),
-            Fence::Rejected { why: Rejection::Outdated, .. } => format!(
+            Fence::Rejected { why: IdentityConflict::Outdated, .. } => format!(
                 "If you are restoring all nodes from snapshots, or this directory is the right one, run {unfence}. {rejoin}, then run `kvctl replace`"
             ),
             Fence::LeftOut { recovery, .. } if recovery.survivor.is_none() => {
@@ -136,13 +140,13 @@ pub fn describe_recovery(recovery: &RecoveryName, view: &ViewHandle) -> String {
 pub(crate) fn of_peer(fence: &Fence, peer: &str, view: &ViewHandle) -> (Notice, String) {
     let duplicate = |why| (Notice::DuplicateNode, format!("rejected {peer}: {why}"));
     match fence {
-        Fence::Rejected { why: Rejection::Twin, .. } => {
+        Fence::Rejected { why: IdentityConflict::Twin, .. } => {
             duplicate("it runs from a copy of a running node's data directory")
         }
-        Fence::Rejected { why: Rejection::Outdated, .. } => {
+        Fence::Rejected { why: IdentityConflict::Outdated, .. } => {
             duplicate("its data directory is an old copy, or a copy of it has taken its place")
         }
-        Fence::Rejected { why: Rejection::Outvoted, .. } => {
+        Fence::Rejected { why: IdentityConflict::Outvoted, .. } => {
             duplicate("it belongs to a copy of this cluster")
         }
         Fence::LeftOut { recovery, partitions, .. } => {

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use futures_util::future::join_all;
-use kvcore::Level;
 use kvcore::report::NodeReport;
+use kvcore::{Level, Rejection};
 use placement::{NodeId, PartitionId};
 
 use super::Node;
 use crate::observability::hot_keys::HottestKeys;
 use crate::observability::traffic::Lately;
 use crate::rpc::error::RequestError;
-use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::runtime::clock;
 use crate::transport::CallError;
 
@@ -98,7 +98,7 @@ impl Node {
         };
         match refused {
             None => Ok(()),
-            Some(PeerRefusal::OutcomeUnknown) => Err(RequestError::OutcomeUnknown),
+            Some(Rejection::OutcomeUnknown) => Err(RequestError::OutcomeUnknown),
             Some(_) => Err(RequestError::NoClusterLeader),
         }
     }
@@ -125,12 +125,12 @@ impl Node {
         node: NodeId,
         request: PeerRequest,
         deadline: Instant,
-    ) -> Result<(), PeerRefusal> {
+    ) -> Result<(), Rejection> {
         match self.peers.call(node, request, deadline).await {
             Ok(PeerAnswer::Done) => Ok(()),
             Ok(other) => Err(other.into_refusal()),
-            Err(CallError::NotSent(_)) => Err(PeerRefusal::NotNow),
-            Err(CallError::Lost | CallError::Deadline) => Err(PeerRefusal::OutcomeUnknown),
+            Err(CallError::NotSent(_)) => Err(Rejection::NotNow),
+            Err(CallError::Lost | CallError::Deadline) => Err(Rejection::OutcomeUnknown),
         }
     }
 }

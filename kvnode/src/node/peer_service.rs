@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use kvcore::cluster::{ClusterCommand, ClusterOutcome, Registration};
 use kvcore::message::PeerMessage;
-use kvcore::{GroupId, Level, Revision};
+use kvcore::{GroupId, Level, Rejection, Revision};
 use placement::{Epoch, NodeId};
 use tokio::time::timeout;
 
@@ -19,7 +19,7 @@ use crate::replica::store::{LocalStore, Stored};
 use crate::router::Router;
 use crate::rpc::error::RequestError;
 use crate::rpc::events;
-use crate::rpc::messages::{Identity, PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{Identity, PeerAnswer, PeerRequest};
 use crate::snapshot::SnapshotSource;
 use crate::status::node_report::Reporter;
 use crate::transport::{Answerer, PeerService};
@@ -197,7 +197,7 @@ impl PeerCalls {
 
     fn view(&self, newer_than: Revision) -> PeerAnswer {
         let Some(view) = self.local.view().load() else {
-            return PeerAnswer::Refused(PeerRefusal::NotInitialised);
+            return PeerAnswer::Refused(Rejection::NotInitialised);
         };
         let newer = (view.state.revision > newer_than).then(|| Box::new((*view.state).clone()));
         let groups = self.router.store().groups.load();
@@ -208,16 +208,16 @@ impl PeerCalls {
     /// Enters a node into the directory, and answers with a view that shows it.
     async fn register(&self, registration: Registration, deadline: Instant) -> PeerAnswer {
         if self.local.view().load().is_none() {
-            return PeerAnswer::Refused(PeerRefusal::NotInitialised);
+            return PeerAnswer::Refused(Rejection::NotInitialised);
         }
         let id = registration.id;
         let command = ClusterCommand::Register(registration);
         match self.router.cluster(command, deadline).await {
             Ok(ClusterOutcome::Done | ClusterOutcome::Truncate(_) | ClusterOutcome::Planned(_)) => {
             }
-            Ok(ClusterOutcome::Unknown) => return PeerAnswer::Refused(PeerRefusal::OutcomeUnknown),
+            Ok(ClusterOutcome::Unknown) => return PeerAnswer::Refused(Rejection::OutcomeUnknown),
             Ok(ClusterOutcome::Refused(refusal)) => {
-                return PeerAnswer::Refused(PeerRefusal::Cluster(refusal));
+                return PeerAnswer::Refused(Rejection::Cluster(refusal));
             }
             Err(error) => return PeerAnswer::Refused(refusal(error)),
         }
@@ -229,13 +229,13 @@ impl PeerCalls {
         };
         match view {
             Some(view) => PeerAnswer::Registered(Box::new((*view.state).clone())),
-            None => PeerAnswer::Refused(PeerRefusal::NotInitialised),
+            None => PeerAnswer::Refused(Rejection::NotInitialised),
         }
     }
 }
 
 /// The answer on the wire.
-fn answer<T>(result: Result<T, PeerRefusal>, to_wire: impl FnOnce(T) -> PeerAnswer) -> PeerAnswer {
+fn answer<T>(result: Result<T, Rejection>, to_wire: impl FnOnce(T) -> PeerAnswer) -> PeerAnswer {
     result.map_or_else(PeerAnswer::Refused, to_wire)
 }
 
@@ -245,21 +245,21 @@ fn value(stored: Stored) -> PeerAnswer {
 }
 
 /// What a node that asked for a registration is told of its failure.
-fn refusal(error: RequestError) -> PeerRefusal {
+fn refusal(error: RequestError) -> Rejection {
     match error {
-        RequestError::NotInitialised => PeerRefusal::NotInitialised,
-        RequestError::Overloaded | RequestError::Throttled(_) => PeerRefusal::Overloaded,
-        RequestError::OutcomeUnknown => PeerRefusal::OutcomeUnknown,
-        RequestError::NoLeader { .. } | RequestError::NoClusterLeader => PeerRefusal::Expired,
-        RequestError::DiskFull => PeerRefusal::DiskFull,
-        RequestError::ReadOnly { until_ms } => PeerRefusal::ReadOnly { until_ms },
-        RequestError::Storage { reason } => PeerRefusal::Storage { reason },
-        RequestError::ShuttingDown => PeerRefusal::ShuttingDown,
+        RequestError::NotInitialised => Rejection::NotInitialised,
+        RequestError::Overloaded | RequestError::Throttled(_) => Rejection::Overloaded,
+        RequestError::OutcomeUnknown => Rejection::OutcomeUnknown,
+        RequestError::NoLeader { .. } | RequestError::NoClusterLeader => Rejection::Expired,
+        RequestError::DiskFull => Rejection::DiskFull,
+        RequestError::ReadOnly { until_ms } => Rejection::ReadOnly { until_ms },
+        RequestError::Storage { reason } => Rejection::Storage { reason },
+        RequestError::ShuttingDown => Rejection::ShuttingDown,
         RequestError::NotLeader { .. }
         | RequestError::KeyLength { .. }
         | RequestError::ValueTooLarge { .. }
         | RequestError::BatchTooLarge
         | RequestError::RateLimited(_)
-        | RequestError::ContentTypeTooLong { .. } => PeerRefusal::Malformed,
+        | RequestError::ContentTypeTooLong { .. } => Rejection::Malformed,
     }
 }

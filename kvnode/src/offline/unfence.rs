@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Parser;
-use kvcore::identity::{Fence, Rejection};
+use kvcore::identity::{Fence, IdentityConflict};
 use storage::Note;
 
 use super::{Error, lock, not_changed, say};
@@ -61,7 +61,7 @@ pub(super) fn run(Args { directory, discard, yes }: &Args) -> Result<(), Error> 
         return Err(Error::Usage("nothing was changed: pass --yes to continue".to_owned()));
     }
     Note::Starts.write(directory, &starts).map_err(&failed)?;
-    if matches!(fence, Fence::Rejected { why: Rejection::Outvoted, .. }) {
+    if matches!(fence, Fence::Rejected { why: IdentityConflict::Outvoted, .. }) {
         Note::Peers.remove(directory).map_err(&failed)?;
     }
     Note::Fenced.remove(directory).map_err(&failed)?;

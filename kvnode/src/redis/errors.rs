@@ -5,7 +5,7 @@ use kvapi::problem::{Outcome, Retry};
 use kvredis::Reply;
 use kvredis::strings::{FORBIDDEN, TOO_LONG};
 
-use crate::frontend::rejection::{Refusal, of_request};
+use crate::frontend::rejection::{ApiError, of_request};
 use crate::frontend::state::Frontend;
 use crate::rpc::error::RequestError;
 
@@ -95,7 +95,7 @@ pub fn is_overloaded(error: &Reply) -> bool {
 }
 
 /// What a client is told.
-pub fn of_refusal(refusal: Refusal) -> Reply {
+pub fn of_refusal(refusal: ApiError) -> Reply {
     let problem = refusal.into_problem();
     let detail = problem.detail;
     Reply::Error(match (problem.code, problem.outcome, problem.retry) {

@@ -9,19 +9,18 @@ use std::time::{Duration, Instant};
 
 use kvcore::outline::{Anchor, AppliedLog};
 use kvcore::partition::{Command, KeyEvent, Outlook};
-use kvcore::{Generation, GroupId, Level, LogIndex, Time, Version};
+use kvcore::{Generation, GroupId, Level, LogIndex, Rejection, Time, Version};
 use placement::PartitionId;
 use storage::{ReadPoint, StorageError};
 use tokio::sync::{Semaphore, broadcast};
 use tokio::time::timeout_at;
 
 use super::store::LocalStore;
+use crate::core_handle::ReplyTo;
 use crate::core_handle::groups::LocalReplica;
-use crate::core_handle::{ReplyTo, refusal_of};
 use crate::rpc::events::{
     Confirmation, EventCursor, EventsFound, Kept, PartitionNews, SILENCE_MAX,
 };
-use crate::rpc::messages::PeerRefusal;
 use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
 
@@ -96,29 +95,28 @@ impl LocalStore {
         &self,
         partition: PartitionId,
         deadline: Instant,
-    ) -> Result<Kept, PeerRefusal> {
+    ) -> Result<Kept, Rejection> {
         let (reply, answer) = ReplyTo::task(None);
         let millis = u64::try_from(KEPT_FOR.as_millis()).expect("some minutes");
         let with_touches = self.has_level(Level::TOUCH_EVENTS);
         self.core.write(partition, Command::KeepEvents { millis, with_touches }, reply);
         let kept = match self.outcome(answer, deadline).await? {
             (kvcore::Reply::Written(outcome), _) => {
-                Kept::of(outcome).ok_or(PeerRefusal::OutcomeUnknown)?
+                Kept::of(outcome).ok_or(Rejection::OutcomeUnknown)?
             }
-            (reply, _) => return Err(refusal_of(reply, self.view.epoch())),
+            (reply, _) => return Err(reply.into_rejection()),
         };
         if !self.has_level(Level::LOG_COMPARISON) {
             return Ok(kept);
         }
         let database = self.database.clone();
         let read = move || database.read_point().replica(GroupId::of_partition(partition));
-        let read =
-            tokio::task::spawn_blocking(read).await.map_err(|_| PeerRefusal::ShuttingDown)?;
+        let read = tokio::task::spawn_blocking(read).await.map_err(|_| Rejection::ShuttingDown)?;
         let replica = read.map_err(|error| self.failed(partition, &error))?;
         // The replica may have been removed or replaced since it applied the command.
         let replica = replica.filter(|(_, progress)| progress.state.version >= kept.since);
         let (record, progress) =
-            replica.ok_or(PeerRefusal::NoReplica { epoch: self.view.epoch() })?;
+            replica.ok_or(Rejection::NoReplica { epoch: self.view.epoch() })?;
         let log = AppliedLog { last: progress.applied, tenures: record.tenures };
         Ok(Kept { log: Some(log), ..kept })
     }

@@ -4,12 +4,11 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
-use kvcore::LogIndex;
+use kvcore::{LogIndex, Rejection};
 use placement::{NodeId, PartitionId};
 use storage::CacheAnswer;
 
 use super::store::{LocalStore, expires_ms};
-use crate::rpc::messages::PeerRefusal;
 use crate::runtime::clock;
 
 impl LocalStore {
@@ -27,9 +26,9 @@ impl LocalStore {
         &self,
         partition: PartitionId,
         deadline: Instant,
-    ) -> Result<LogIndex, PeerRefusal> {
+    ) -> Result<LogIndex, Rejection> {
         self.confirm(partition, deadline).await?;
-        let no_replica = || PeerRefusal::NoReplica { epoch: self.view.epoch() };
+        let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
         Ok(self.replica(partition).ok_or_else(no_replica)?.gate.applied())
     }
 

@@ -7,14 +7,13 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
-use kvcore::Generation;
 use kvcore::partition::{Command, Limits};
+use kvcore::{Generation, Rejection};
 use placement::PartitionId;
 
 use super::sizes::check_command;
 use super::store::LocalStore;
 use crate::core_handle::Reservation;
-use crate::rpc::messages::PeerRefusal;
 
 /// A node that does not lead the partition rejects a command of this size before it takes any of the budget.
 const LARGE_COMMAND_BYTES: usize = 64 << 10;
@@ -34,7 +33,7 @@ impl LocalStore {
         partition: PartitionId,
         command: &Command,
         deadline: Instant,
-    ) -> Result<Reservation, PeerRefusal> {
+    ) -> Result<Reservation, Rejection> {
         self.check(partition, command)?;
         let rewritten = match self.rewritten(partition, command) {
             Rewritten::Bytes(bytes) => bytes,
@@ -51,7 +50,7 @@ impl LocalStore {
         partition: PartitionId,
         command: &Command,
         deadline: Instant,
-    ) -> Option<Result<Reservation, PeerRefusal>> {
+    ) -> Option<Result<Reservation, Rejection>> {
         if let Err(refusal) = self.check(partition, command) {
             return Some(Err(refusal));
         }
@@ -61,11 +60,11 @@ impl LocalStore {
         }
     }
 
-    fn check(&self, partition: PartitionId, command: &Command) -> Result<(), PeerRefusal> {
+    fn check(&self, partition: PartitionId, command: &Command) -> Result<(), Rejection> {
         let key = check_command(command, self.value_bytes_max)
-            .map_err(|_exceeded| PeerRefusal::OutOfLimits)?;
+            .map_err(|_exceeded| Rejection::OutOfLimits)?;
         let misplaced = self.view.with(|view| {
-            let ring = &view.ok_or(PeerRefusal::NotInitialised)?.ring;
+            let ring = &view.ok_or(Rejection::NotInitialised)?.ring;
             let is_elsewhere = |key: &[u8]| ring.partition_of(key) != partition;
             match command {
                 // Its keys have no tag in common, and there may be none.
@@ -73,14 +72,14 @@ impl LocalStore {
                     Ok(records.iter().any(|record| is_elsewhere(&record.key)))
                 }
                 Command::SetReadOnly { .. } => Ok(false),
-                _ => key.map(is_elsewhere).ok_or(PeerRefusal::Malformed),
+                _ => key.map(is_elsewhere).ok_or(Rejection::Malformed),
             }
         })?;
         if misplaced {
-            return Err(PeerRefusal::Malformed);
+            return Err(Rejection::Malformed);
         }
         if self.closing.load(Ordering::Acquire) {
-            return Err(PeerRefusal::ShuttingDown);
+            return Err(Rejection::ShuttingDown);
         }
         Ok(())
     }
@@ -91,9 +90,9 @@ impl LocalStore {
         command: &Command,
         rewritten: usize,
         deadline: Instant,
-    ) -> Result<Reservation, PeerRefusal> {
+    ) -> Result<Reservation, Rejection> {
         if matches!(command, Command::Batch(_)) && rewritten > Limits::BATCH_REWRITTEN_BYTES_MAX {
-            return Err(PeerRefusal::OutOfLimits);
+            return Err(Rejection::OutOfLimits);
         }
         let groups = self.groups.load();
         let group = groups.of_partition(partition);
@@ -102,11 +101,11 @@ impl LocalStore {
         if let Some(group) = group.filter(|it| it.replica.is_some() && !it.leads_here)
             && bytes >= LARGE_COMMAND_BYTES
         {
-            return Err(PeerRefusal::NotLeader { leader: group.leader, epoch: self.view.epoch() });
+            return Err(Rejection::NotLeader { leader: group.leader, epoch: self.view.epoch() });
         }
         let timeout = deadline.saturating_duration_since(Instant::now());
         let reserved = self.core.budget().reserve(partition, bytes, timeout);
-        let reserved = reserved.ok_or(PeerRefusal::Overloaded)?;
+        let reserved = reserved.ok_or(Rejection::Overloaded)?;
         if let Some(group) = group.filter(|group| group.leads_here)
             && let Some(replica) = &group.replica
         {

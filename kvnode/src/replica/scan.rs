@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use kvapi::scan::PAGE_BYTES_MAX;
 use kvcore::read_gate::ReadTicket;
-use kvcore::{Event, GroupId};
+use kvcore::{Event, GroupId, Rejection};
 use placement::PartitionId;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{timeout, timeout_at};
@@ -19,7 +19,6 @@ use super::store::LocalStore;
 use crate::core_handle::ReplyTo;
 use crate::core_handle::groups::LocalReplica;
 use crate::rpc::listing::{KeyRange, Listed};
-use crate::rpc::messages::PeerRefusal;
 use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
 use crate::runtime::threads::Threads;
@@ -95,7 +94,7 @@ impl LocalStore {
         partitions: Vec<PartitionId>,
         range: &KeyRange,
         deadline: Instant,
-    ) -> Result<Listed, PeerRefusal> {
+    ) -> Result<Listed, Rejection> {
         let mut elsewhere = Vec::new();
         let mut led = Vec::with_capacity(partitions.len());
         let (groups, now) = (self.groups.load_full(), clock::now());
@@ -120,7 +119,7 @@ impl LocalStore {
             answer
         };
         for answer in sleeping_shards.into_iter().map(ask).collect::<Vec<_>>() {
-            self.outcome(answer, deadline).await.map_err(|_| PeerRefusal::Expired)?;
+            self.outcome(answer, deadline).await.map_err(|_| Rejection::Expired)?;
         }
         let is_unconfirmed = |led: &&Led<'_>| {
             led.ticket.is_none() && led.replica.gate.complete_at().is_none_or(|at| at < now)
@@ -134,7 +133,7 @@ impl LocalStore {
         for (partition, confirmed) in confirmed.collect::<Vec<_>>().await {
             match confirmed {
                 Ok(()) => {}
-                Err(PeerRefusal::NotLeader { leader, .. }) => elsewhere.push((partition, leader)),
+                Err(Rejection::NotLeader { leader, .. }) => elsewhere.push((partition, leader)),
                 Err(_) => elsewhere.push((partition, None)),
             }
         }
@@ -161,10 +160,10 @@ impl LocalStore {
                     read(&cursors, &Reading { point, parts, range, pool, deadline })
                 };
                 let found = self.listings.threads.run(read).await;
-                found.map_err(|stopping| PeerRefusal::Storage { reason: stopping.to_string() })?
+                found.map_err(|stopping| Rejection::Storage { reason: stopping.to_string() })?
             };
             if found.as_ref().is_err_and(|(_, error)| error.is_timeout()) {
-                return Err(PeerRefusal::Expired);
+                return Err(Rejection::Expired);
             }
             let unreadable = found.as_ref().err().map(|(partition, error)| {
                 self.failed(*partition, error);
@@ -207,10 +206,10 @@ impl LocalStore {
                     let ticked = led.iter_mut().filter(|led| overdue.contains(&led.partition));
                     ticked.for_each(|led| led.clock_ms = 0);
                 }
-                Ok(Found::TooLate) | Err(_) => return Err(PeerRefusal::Expired),
+                Ok(Found::TooLate) | Err(_) => return Err(Rejection::Expired),
             }
         }
-        Err(PeerRefusal::Overloaded)
+        Err(Rejection::Overloaded)
     }
 
     /// Waits for a turn to read a page. A page that may be large takes several turns.
@@ -219,14 +218,14 @@ impl LocalStore {
         range: &KeyRange,
         partitions: usize,
         deadline: Instant,
-    ) -> Result<SemaphorePermit<'_>, PeerRefusal> {
+    ) -> Result<SemaphorePermit<'_>, Rejection> {
         let pool = self.core.memory().pool(Purpose::Scans);
         let page_bytes = range.bytes_max.min(PAGE_BYTES_MAX) as usize;
         let last_value_bytes = if range.keys_only { 0 } else { self.value_bytes_max };
         let ahead_bytes = if partitions > 1 { 2 * ahead_bytes_max(pool) } else { 0 };
         let permits = self.permits_for(page_bytes + last_value_bytes + ahead_bytes, LISTINGS_MAX);
         let turn = timeout_at(deadline.into(), self.listings.turns.acquire_many(permits)).await;
-        turn.ok().and_then(Result::ok).ok_or(PeerRefusal::Overloaded)
+        turn.ok().and_then(Result::ok).ok_or(Rejection::Overloaded)
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use kvcore::partition::{Limits, Need, Record, RecordError, RecordHead};
-use kvcore::{Generation, GroupId};
+use kvcore::{Generation, GroupId, Rejection};
 use kvredis::Reply;
 use kvredis::hash::is_hash;
 use kvredis::reply::REPLY_BYTES_MAX;
@@ -19,7 +19,6 @@ use tokio::time::timeout_at;
 use super::sizes::check_key;
 use super::store::LocalStore;
 use crate::core_handle::groups::LocalReplica;
-use crate::rpc::messages::PeerRefusal;
 use crate::runtime::clock;
 
 /// How often a read starts again because the replica's data was replaced, or a value had expired.
@@ -53,7 +52,7 @@ impl LocalStore {
         partition: PartitionId,
         read: KeysRead,
         deadline: Instant,
-    ) -> Result<Option<Vec<Reply>>, PeerRefusal> {
+    ) -> Result<Option<Vec<Reply>>, Rejection> {
         self.check_keys(partition, &read.keys)?;
         let (read, mut has_ticked) = (Arc::new(read), false);
         for _ in 0..ATTEMPTS_MAX {
@@ -86,16 +85,16 @@ impl LocalStore {
             }
             return Ok(Some(replies));
         }
-        Err(PeerRefusal::Overloaded)
+        Err(Rejection::Overloaded)
     }
 
-    fn check_keys(&self, partition: PartitionId, keys: &[Bytes]) -> Result<(), PeerRefusal> {
-        let first = keys.first().ok_or(PeerRefusal::Malformed)?;
+    fn check_keys(&self, partition: PartitionId, keys: &[Bytes]) -> Result<(), Rejection> {
+        let first = keys.first().ok_or(Rejection::Malformed)?;
         let placed = self.view.with(|view| view.map(|view| view.ring.partition_of(first)));
-        let is_valid = placed.ok_or(PeerRefusal::NotInitialised)? == partition
+        let is_valid = placed.ok_or(Rejection::NotInitialised)? == partition
             && keys.len() <= Limits::BATCH_MAX
             && keys.iter().all(|key| check_key(key).is_ok() && share_tag(first, key));
-        if is_valid { Ok(()) } else { Err(PeerRefusal::Malformed) }
+        if is_valid { Ok(()) } else { Err(Rejection::Malformed) }
     }
 
     /// Takes a snapshot under the lease, or after the core has confirmed the read.
@@ -104,7 +103,7 @@ impl LocalStore {
         partition: PartitionId,
         read: &KeysRead,
         deadline: Instant,
-    ) -> Result<(LocalReplica, Snapshot), PeerRefusal> {
+    ) -> Result<(LocalReplica, Snapshot), Rejection> {
         let take = |replica: &LocalReplica| {
             let gate = &replica.gate;
             let (generation, logged_ms) = (gate.generation(), gate.applied_clock_ms());
@@ -132,19 +131,19 @@ impl LocalStore {
         &self,
         snapshot: Snapshot,
         read: &Arc<KeysRead>,
-    ) -> Result<Option<Found>, PeerRefusal> {
+    ) -> Result<Option<Found>, Rejection> {
         self.counters.disk.increment(1);
         let snapshot = Arc::new(snapshot);
         // Most reads are small, and must not wait for the permits of a large one.
         for bytes_max in [SMALL_BYTES_MAX, REPLY_BYTES_MAX] {
             let permit = self.disk_read_permit(bytes_max + self.value_bytes_max);
             let permit = timeout_at(snapshot.deadline.into(), permit).await;
-            let permit = permit.map_err(|_elapsed| PeerRefusal::Expired)?;
+            let permit = permit.map_err(|_elapsed| Rejection::Expired)?;
             let (store, snapshot, read) = (self.clone(), Arc::clone(&snapshot), Arc::clone(read));
             let work = move || (store.read_snapshot(&snapshot, &read, bytes_max, true), permit);
             let (found, _permit) = tokio::task::spawn_blocking(work)
                 .await
-                .map_err(|interrupted| PeerRefusal::Storage { reason: interrupted.to_string() })?;
+                .map_err(|interrupted| Rejection::Storage { reason: interrupted.to_string() })?;
             if let Some(found) = found? {
                 return Ok(Some(found));
             }
@@ -159,11 +158,11 @@ impl LocalStore {
         read: &KeysRead,
         bytes_max: usize,
         may_wait: bool,
-    ) -> Result<Option<Found>, PeerRefusal> {
+    ) -> Result<Option<Found>, Rejection> {
         let Snapshot { ref point, partition, generation, mut logged_ms, clock_ms, deadline } =
             *snapshot;
         let failed = |error| self.failed(partition, &error);
-        let invalid = |error: RecordError| PeerRefusal::Storage { reason: error.to_string() };
+        let invalid = |error: RecordError| Rejection::Storage { reason: error.to_string() };
         if may_wait {
             let stored = point.replica(GroupId::of_partition(partition)).map_err(failed)?;
             logged_ms = stored.map_or(logged_ms, |(_, progress)| progress.state.clock_ms);
@@ -176,7 +175,7 @@ impl LocalStore {
         let mut bytes = 0;
         for key in &read.keys {
             if may_wait && Instant::now() >= deadline {
-                return Err(PeerRefusal::Expired);
+                return Err(Rejection::Expired);
             }
             let row = point.get_part((partition, generation), key, need, may_wait);
             let CacheAnswer::Hit(row) = row.map_err(failed)? else { return Ok(None) };

@@ -14,7 +14,7 @@ use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::partition::WriteOutcome;
 use kvcore::partition::{Command, RecordHead};
 use kvcore::read_gate::{ReadGate, ReadTicket};
-use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Reply};
+use kvcore::{ClusterClock, Event, Faults, Generation, GroupId, Rejection, Reply};
 use placement::{NodeId, PartitionId};
 use storage::{CacheAnswer, Database, StorageError, chain};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -28,10 +28,9 @@ use super::sizes::check_key;
 use super::staleness::AsOf;
 use super::transactions::TransactionQueues;
 use crate::core_handle::groups::{GroupTable, LocalReplica};
-use crate::core_handle::{Answered, CoreHandle, ReplyTo, Reservation, refusal_of};
+use crate::core_handle::{Answered, CoreHandle, ReplyTo, Reservation};
 use crate::observability::hot_keys::HotKeys;
 use crate::rate_limits::{Limiter, RatesByPrefix};
-use crate::rpc::messages::PeerRefusal;
 use crate::rpc::timings::WriteTimings;
 use crate::runtime::clock;
 use crate::runtime::memory::Purpose;
@@ -92,9 +91,9 @@ pub(crate) struct Written {
 
 impl Written {
     /// What a partition's log has made of a command, unless it refused it.
-    pub fn of(outcome: WriteOutcome, spent: Option<WriteTimings>) -> Result<Self, PeerRefusal> {
+    pub fn of(outcome: WriteOutcome, spent: Option<WriteTimings>) -> Result<Self, Rejection> {
         match outcome {
-            WriteOutcome::ReadOnly { until_ms } => Err(PeerRefusal::ReadOnly { until_ms }),
+            WriteOutcome::ReadOnly { until_ms } => Err(Rejection::ReadOnly { until_ms }),
             outcome => Ok(Self { outcome, spent }),
         }
     }
@@ -137,13 +136,13 @@ impl LocalStore {
         partition: PartitionId,
         mut command: Command,
         deadline: Instant,
-    ) -> Result<Written, PeerRefusal> {
+    ) -> Result<Written, Rejection> {
         command.limit_values(self.value_bytes_max);
         let (reply, answer) = ReplyTo::task(Some(self.admit(partition, &command, deadline).await?));
         self.submit(partition, command, reply);
         match self.outcome(answer, deadline).await? {
             (Reply::Written(outcome), spent) => Written::of(outcome, spent),
-            (reply, _) => Err(refusal_of(reply, self.view.epoch())),
+            (reply, _) => Err(reply.into_rejection()),
         }
     }
 
@@ -171,7 +170,7 @@ impl LocalStore {
         &self,
         partition: PartitionId,
         command: Command,
-        admitted: Result<Reservation, PeerRefusal>,
+        admitted: Result<Reservation, Rejection>,
         answerer: Answerer,
     ) {
         match admitted {
@@ -187,12 +186,12 @@ impl LocalStore {
         &self,
         command: ClusterCommand,
         deadline: Instant,
-    ) -> Result<ClusterOutcome, PeerRefusal> {
+    ) -> Result<ClusterOutcome, Rejection> {
         let (reply, answer) = ReplyTo::task(None);
         self.core.cluster(command, reply);
         match self.outcome(answer, deadline).await? {
             (Reply::Cluster(outcome), _) => Ok(outcome),
-            (reply, _) => Err(refusal_of(reply, self.view.epoch())),
+            (reply, _) => Err(reply.into_rejection()),
         }
     }
 
@@ -203,7 +202,7 @@ impl LocalStore {
         key: &Bytes,
         consistency: Consistency,
         deadline: Instant,
-    ) -> Result<Stored, PeerRefusal> {
+    ) -> Result<Stored, Rejection> {
         self.replica_to_read(partition, key)?;
         let (record, staleness_ms) = match consistency {
             Consistency::Linearizable => {
@@ -216,7 +215,7 @@ impl LocalStore {
                 (record, None)
             }
             Consistency::Stale => {
-                let no_replica = || PeerRefusal::NoReplica { epoch: self.view.epoch() };
+                let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
                 let as_of = self.as_of(partition).ok_or_else(no_replica)?;
                 let record = self.read_current(partition, key).await?;
                 self.counters.stale.increment(1);
@@ -224,7 +223,7 @@ impl LocalStore {
                 (record, Some(as_of.age_ms().ok_or_else(no_replica)?))
             }
         };
-        let no_replica = || PeerRefusal::NoReplica { epoch: self.view.epoch() };
+        let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
         let record = self.hand_out(&self.replica(partition).ok_or_else(no_replica)?, key, record);
         Ok(Stored { record, staleness_ms })
     }
@@ -235,7 +234,7 @@ impl LocalStore {
         partition: PartitionId,
         key: &[u8],
         consistency: Consistency,
-    ) -> Option<Result<Stored, PeerRefusal>> {
+    ) -> Option<Result<Stored, Rejection>> {
         let replica = match self.replica_to_read(partition, key) {
             Ok(replica) => replica,
             Err(refusal) => return Some(Err(refusal)),
@@ -245,7 +244,7 @@ impl LocalStore {
             Consistency::Stale => match self.as_of(partition) {
                 None => {
                     let epoch = self.view.epoch();
-                    return Some(Err(PeerRefusal::NoReplica { epoch }));
+                    return Some(Err(Rejection::NoReplica { epoch }));
                 }
                 known => known,
             },
@@ -279,12 +278,12 @@ impl LocalStore {
         &self,
         partition: PartitionId,
         key: &[u8],
-    ) -> Result<LocalReplica, PeerRefusal> {
-        check_key(key).map_err(|_| PeerRefusal::OutOfLimits)?;
+    ) -> Result<LocalReplica, Rejection> {
+        check_key(key).map_err(|_| Rejection::OutOfLimits)?;
         if self.closing.load(Ordering::Acquire) {
-            return Err(PeerRefusal::ShuttingDown);
+            return Err(Rejection::ShuttingDown);
         }
-        self.replica(partition).ok_or_else(|| PeerRefusal::NoReplica { epoch: self.view.epoch() })
+        self.replica(partition).ok_or_else(|| Rejection::NoReplica { epoch: self.view.epoch() })
     }
 
     /// Counts a read, and returns its record with the expiry in wall time.
@@ -311,12 +310,12 @@ impl LocalStore {
         &self,
         partition: PartitionId,
         deadline: Instant,
-    ) -> Result<(), PeerRefusal> {
+    ) -> Result<(), Rejection> {
         let (reply, answer) = ReplyTo::task(None);
         self.core.write(partition, Command::Tick, reply);
         match self.outcome(answer, deadline).await? {
             (Reply::Written(_), _) => Ok(()),
-            (reply, _) => Err(refusal_of(reply, self.view.epoch())),
+            (reply, _) => Err(reply.into_rejection()),
         }
     }
 
@@ -326,12 +325,12 @@ impl LocalStore {
         group: GroupId,
         to: NodeId,
         deadline: Instant,
-    ) -> Result<(), PeerRefusal> {
+    ) -> Result<(), Rejection> {
         let (reply, answer) = ReplyTo::task(None);
         self.core.request(Event::TransferLeadership { group, to, reply });
         match self.outcome(answer, deadline).await? {
             (Reply::Done, _) => Ok(()),
-            (reply, _) => Err(refusal_of(reply, self.view.epoch())),
+            (reply, _) => Err(reply.into_rejection()),
         }
     }
 
@@ -340,12 +339,12 @@ impl LocalStore {
         &self,
         gone: BTreeSet<NodeId>,
         deadline: Instant,
-    ) -> Result<(), PeerRefusal> {
+    ) -> Result<(), Rejection> {
         let (reply, answer) = ReplyTo::task(None);
         self.core.request(Event::RecoverGroup0 { gone, reply });
         match self.outcome(answer, deadline).await? {
             (Reply::Done, _) => Ok(()),
-            (reply, _) => Err(refusal_of(reply, self.view.epoch())),
+            (reply, _) => Err(reply.into_rejection()),
         }
     }
 
@@ -354,12 +353,12 @@ impl LocalStore {
         &self,
         node: NodeId,
         asked: RatesByPrefix,
-    ) -> Result<RatesByPrefix, PeerRefusal> {
-        let view = self.view.load().ok_or(PeerRefusal::NotInitialised)?;
+    ) -> Result<RatesByPrefix, Rejection> {
+        let view = self.view.load().ok_or(Rejection::NotInitialised)?;
         let group0 = self.groups.load().get(GroupId::CLUSTER).cloned();
         if !group0.as_ref().is_some_and(|group| group.leads_here) {
             let leader = group0.and_then(|group| group.leader);
-            return Err(PeerRefusal::NotLeader { leader, epoch: view.epoch() });
+            return Err(Rejection::NotLeader { leader, epoch: view.epoch() });
         }
         Ok(self.limiter.share_out(node, asked, &view.state).unwrap_or_default())
     }
@@ -381,11 +380,11 @@ impl LocalStore {
         &self,
         answer: oneshot::Receiver<Answered>,
         deadline: Instant,
-    ) -> Result<Answered, PeerRefusal> {
+    ) -> Result<Answered, Rejection> {
         match timeout_at(deadline.into(), answer).await {
             Ok(Ok(answered)) => Ok(answered),
             // The core has stopped, or is too late.
-            Ok(Err(_)) | Err(_) => Err(PeerRefusal::OutcomeUnknown),
+            Ok(Err(_)) | Err(_) => Err(Rejection::OutcomeUnknown),
         }
     }
 
@@ -451,7 +450,7 @@ impl LocalStore {
         partition: PartitionId,
         key: &Bytes,
         deadline: Instant,
-    ) -> Result<Option<Bytes>, PeerRefusal> {
+    ) -> Result<Option<Bytes>, Rejection> {
         if let Some(LocalReplica { gate, .. }) = self.replica(partition)
             && let Some(ticket) = self.arrive(&gate, partition)
         {
@@ -472,14 +471,14 @@ impl LocalStore {
         &self,
         partition: PartitionId,
         deadline: Instant,
-    ) -> Result<(), PeerRefusal> {
+    ) -> Result<(), Rejection> {
         let (reply, answer) = ReplyTo::task(None);
         self.core.read(partition, reply);
         match timeout_at(deadline.into(), answer).await {
             Ok(Ok((Reply::Readable, _))) => Ok(()),
-            Ok(Ok((reply, _))) => Err(refusal_of(reply, self.view.epoch())),
-            Ok(Err(_stopped)) => Err(PeerRefusal::ShuttingDown),
-            Err(_elapsed) => Err(PeerRefusal::Expired),
+            Ok(Ok((reply, _))) => Err(reply.into_rejection()),
+            Ok(Err(_stopped)) => Err(Rejection::ShuttingDown),
+            Err(_elapsed) => Err(Rejection::Expired),
         }
     }
 
@@ -488,9 +487,9 @@ impl LocalStore {
         &self,
         partition: PartitionId,
         key: &Bytes,
-    ) -> Result<Option<Bytes>, PeerRefusal> {
+    ) -> Result<Option<Bytes>, Rejection> {
         for _ in 0..READ_RETRIES_MAX {
-            let no_replica = || PeerRefusal::NoReplica { epoch: self.view.epoch() };
+            let no_replica = || Rejection::NoReplica { epoch: self.view.epoch() };
             let replica = self.replica(partition).ok_or_else(no_replica)?;
             let generation = replica.gate.generation();
             let clock_ms = replica.gate.applied_clock_ms();
@@ -503,7 +502,7 @@ impl LocalStore {
                 return Ok(live_at(clock_ms, record));
             }
         }
-        Err(PeerRefusal::Overloaded)
+        Err(Rejection::Overloaded)
     }
 
     /// As [`LocalStore::read_current`], from memory alone; none if that is not possible.
@@ -539,7 +538,7 @@ impl LocalStore {
         partition: PartitionId,
         generation: Generation,
         key: &Bytes,
-    ) -> Result<Option<Bytes>, PeerRefusal> {
+    ) -> Result<Option<Bytes>, Rejection> {
         self.counters.disk.increment(1);
         let (database, key) = (self.database.clone(), key.clone());
         let permit = self.disk_read_permit(self.value_bytes_max).await;
@@ -551,7 +550,7 @@ impl LocalStore {
         };
         match tokio::task::spawn_blocking(read).await {
             Ok((read, _permit)) => read.map_err(|error| self.failed(partition, &error)),
-            Err(interrupted) => Err(PeerRefusal::Storage { reason: interrupted.to_string() }),
+            Err(interrupted) => Err(Rejection::Storage { reason: interrupted.to_string() }),
         }
     }
 
@@ -570,14 +569,14 @@ impl LocalStore {
     }
 
     /// The answer to a read that the store cannot serve.
-    pub(crate) fn failed(&self, partition: PartitionId, error: &StorageError) -> PeerRefusal {
+    pub(crate) fn failed(&self, partition: PartitionId, error: &StorageError) -> Rejection {
         let reason = error.to_string();
         if self.counters.failures.failed(partition, &reason) {
             tracing::error!(%partition, "a read failed: {reason}");
         }
         let group = GroupId::of_partition(partition);
         self.core.hint(Event::DataUnreadable { group, reason: chain(error) });
-        PeerRefusal::Storage { reason }
+        Rejection::Storage { reason }
     }
 
     /// How new this node's replica is at the least, for a stale read that begins now. None on a node that does

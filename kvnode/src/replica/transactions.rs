@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvapi::Consistency;
 use kvcore::partition::{Command, Record, Settled, Write, WriteOutcome, WriteResult};
-use kvcore::{Level, Reply};
+use kvcore::{Level, Rejection, Reply};
 use kvredis::Context;
 use kvredis::multi::tag_of;
 use kvredis::transaction::{NotRun, Ran, Round, Transaction, Unreadable, Verdict};
@@ -28,9 +28,8 @@ use tokio::time::timeout_at;
 
 use super::scripts::Lease;
 use super::store::{LocalStore, Written};
-use crate::core_handle::{ReplyTo, refusal_of};
+use crate::core_handle::ReplyTo;
 use crate::observability::rejections;
-use crate::rpc::messages::PeerRefusal;
 use crate::runtime::clock;
 pub(crate) use queues::TransactionQueues;
 use queues::{Waiting, cutoff};
@@ -57,11 +56,11 @@ impl LocalStore {
         partition: PartitionId,
         transaction: Transaction,
         deadline: Instant,
-    ) -> Result<Verdict, PeerRefusal> {
-        let anchor = transaction.anchor.as_ref().ok_or(PeerRefusal::Malformed)?;
+    ) -> Result<Verdict, Rejection> {
+        let anchor = transaction.anchor.as_ref().ok_or(Rejection::Malformed)?;
         let placed = self.view.with(|view| view.map(|view| view.ring.partition_of(anchor)));
-        if placed.ok_or(PeerRefusal::NotInitialised)? != partition {
-            return Err(PeerRefusal::Malformed);
+        if placed.ok_or(Rejection::NotInitialised)? != partition {
+            return Err(Rejection::Malformed);
         }
         if !self.groups.load().of_partition(partition).is_some_and(|group| group.leads_here) {
             // The core knows which node to name instead.
@@ -73,7 +72,7 @@ impl LocalStore {
             tokio::spawn(self.clone().drive(partition, tag));
         }
         let verdict = timeout_at(deadline.into(), verdict).await;
-        verdict.ok().and_then(Result::ok).unwrap_or(Err(PeerRefusal::OutcomeUnknown))
+        verdict.ok().and_then(Result::ok).unwrap_or(Err(Rejection::OutcomeUnknown))
     }
 
     /// Runs a script that declares no keys. It ends with [`Verdict::Elsewhere`] if it uses one.
@@ -161,7 +160,7 @@ impl LocalStore {
                 Ok(true) => waiting.answer(Ok(verdict)),
                 Err(refusal) if has_written => waiting.answer(Err(refusal.clone())),
                 // Whatever has become of the batch, this transaction has changed nothing.
-                Err(PeerRefusal::OutcomeUnknown) => waiting.answer(Err(PeerRefusal::NotNow)),
+                Err(Rejection::OutcomeUnknown) => waiting.answer(Err(Rejection::NotNow)),
                 Err(refusal) if !has_writer => waiting.answer(Err(refusal.clone())),
                 Ok(false) | Err(_) => again.push_back(waiting),
             }
@@ -175,7 +174,7 @@ impl LocalStore {
         mut rest: VecDeque<Waiting>,
         mut lease: Lease,
         read_bytes_max: usize,
-        read: impl Fn(&Bytes) -> Result<Option<Record>, PeerRefusal>,
+        read: impl Fn(&Bytes) -> Result<Option<Record>, Rejection>,
     ) -> Prepared {
         let (failure, read_bytes) = (Cell::new(None), Cell::new(0_usize));
         let mut source = |key: &Bytes| -> Result<Option<Record>, Unreadable> {
@@ -214,7 +213,7 @@ impl LocalStore {
                     waiting.answer(Ok(timed_out()));
                 }
                 Err(NotRun::Unreadable) => {
-                    waiting.answer(Err(failure.take().unwrap_or(PeerRefusal::NotNow)));
+                    waiting.answer(Err(failure.take().unwrap_or(Rejection::NotNow)));
                 }
                 Err(NotRun::Full | NotRun::Interrupted) => {
                     rest.push_front(waiting);
@@ -244,7 +243,7 @@ impl LocalStore {
         partition: PartitionId,
         key: &Bytes,
         deadline: Instant,
-    ) -> Result<Option<Record>, PeerRefusal> {
+    ) -> Result<Option<Record>, Rejection> {
         let how = Consistency::Linearizable;
         let stored = self.read_quickly(partition, key, how).unwrap_or_else(|| {
             let deadline = deadline.min(Instant::now() + self.view.scaled(CONFIRM_TIME_MAX));
@@ -253,14 +252,14 @@ impl LocalStore {
             runtime.spawn(
                 async move { sender.send(store.read(partition, &key, how, deadline).await) },
             );
-            receiver.recv().unwrap_or(Err(PeerRefusal::ShuttingDown))
+            receiver.recv().unwrap_or(Err(Rejection::ShuttingDown))
         });
         let record = match stored {
             // The read has waited for a tick of the partition's clock. The transaction has changed nothing.
-            Err(PeerRefusal::OutcomeUnknown) => return Err(PeerRefusal::NotNow),
+            Err(Rejection::OutcomeUnknown) => return Err(Rejection::NotNow),
             stored => stored?.record.map(Record::decode).transpose(),
         };
-        record.map_err(|error| PeerRefusal::Storage { reason: error.to_string() })
+        record.map_err(|error| Rejection::Storage { reason: error.to_string() })
     }
 
     /// Applies a round's batch, and then the plain writes that were held. Returns false if a condition has failed.
@@ -270,7 +269,7 @@ impl LocalStore {
         tag: &Bytes,
         batch: Vec<Write>,
         deadline: Instant,
-    ) -> Result<bool, PeerRefusal> {
+    ) -> Result<bool, Rejection> {
         let proposed = match batch.is_empty() {
             true => None,
             false => {
@@ -291,7 +290,7 @@ impl LocalStore {
         let Some(answer) = proposed.transpose()? else { return Ok(true) };
         let outcome = match self.outcome(answer, deadline).await? {
             (Reply::Written(outcome), spent) => Written::of(outcome, spent)?.outcome,
-            (reply, _) => return Err(refusal_of(reply, self.view.epoch())),
+            (reply, _) => return Err(reply.into_rejection()),
         };
         match outcome {
             WriteOutcome::Settled { settled: Settled::All(_), .. } => Ok(true),
@@ -299,7 +298,7 @@ impl LocalStore {
                 settled: Settled::None { result: WriteResult::ConditionFailed(_), .. },
                 ..
             } => Ok(false),
-            _ => Err(PeerRefusal::OutcomeUnknown),
+            _ => Err(Rejection::OutcomeUnknown),
         }
     }
 

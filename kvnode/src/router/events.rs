@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvcore::partition::Record;
-use kvcore::{GroupId, Level};
+use kvcore::{GroupId, Level, Rejection};
 use placement::{NodeId, PartitionId};
 use rand::seq::SliceRandom;
 use tokio::time::timeout_at;
@@ -15,7 +15,7 @@ use super::{Consistency, RequestOptions, Router};
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
 use crate::rpc::events::{EventCursor, EventsFound, Kept, ON_THE_WAY, Probe};
-use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 
 /// Peers that are queried at a time for the leaders that this node cannot reach.
 const WITNESSES: usize = 4;
@@ -31,7 +31,7 @@ impl Request for Keep {
     /// Done twice, it is the same.
     const IS_READ: bool = true;
 
-    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Kept, PeerRefusal> {
+    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Kept, Rejection> {
         store.keep_events(self.partition, deadline).await
     }
 
@@ -39,9 +39,9 @@ impl Request for Keep {
         PeerRequest::KeepEvents { partition: self.partition }
     }
 
-    fn answer(answer: PeerAnswer) -> Result<Kept, PeerRefusal> {
+    fn answer(answer: PeerAnswer) -> Result<Kept, Rejection> {
         match answer {
-            PeerAnswer::Written(outcome) => Kept::of(outcome).ok_or(PeerRefusal::OutcomeUnknown),
+            PeerAnswer::Written(outcome) => Kept::of(outcome).ok_or(Rejection::OutcomeUnknown),
             PeerAnswer::Kept(kept) => Ok(kept),
             other => Err(other.into_refusal()),
         }

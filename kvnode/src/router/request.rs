@@ -4,15 +4,15 @@ use std::future::Future;
 use std::time::Instant;
 
 use bytes::Bytes;
-use kvcore::GroupId;
 use kvcore::cluster::{ClusterCommand, ClusterOutcome};
 use kvcore::partition::Command;
+use kvcore::{GroupId, Rejection};
 use placement::{NodeId, PartitionId};
 
 use super::Consistency;
 use crate::rate_limits::RatesByPrefix;
 use crate::replica::store::{LocalStore, Stored, Written};
-use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 
 /// A request to the leader of a group.
 pub(super) trait Request: Clone + Send + Sync {
@@ -42,13 +42,13 @@ pub(super) trait Request: Clone + Send + Sync {
         self,
         store: &LocalStore,
         deadline: Instant,
-    ) -> impl Future<Output = Result<Self::Answer, PeerRefusal>> + Send;
+    ) -> impl Future<Output = Result<Self::Answer, Rejection>> + Send;
 
     /// The request on the wire.
     fn to_peer(self) -> PeerRequest;
 
     /// What another node's answer means.
-    fn answer(answer: PeerAnswer) -> Result<Self::Answer, PeerRefusal>;
+    fn answer(answer: PeerAnswer) -> Result<Self::Answer, Rejection>;
 }
 
 /// A client's command.
@@ -69,7 +69,7 @@ impl Request for Write {
         self.command.size()
     }
 
-    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Written, PeerRefusal> {
+    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Written, Rejection> {
         store.write(self.partition, self.command, deadline).await
     }
 
@@ -78,7 +78,7 @@ impl Request for Write {
         PeerRequest::Write { partition, command }
     }
 
-    fn answer(answer: PeerAnswer) -> Result<Written, PeerRefusal> {
+    fn answer(answer: PeerAnswer) -> Result<Written, Rejection> {
         match answer {
             PeerAnswer::Written(outcome) => Written::of(outcome, None),
             PeerAnswer::WrittenSlowly { outcome, spent } => Written::of(outcome, Some(spent)),
@@ -103,7 +103,7 @@ impl Request for Read {
         self.consistency == Consistency::Linearizable
     }
 
-    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Stored, PeerRefusal> {
+    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Stored, Rejection> {
         store.read(self.partition, &self.key, self.consistency, deadline).await
     }
 
@@ -112,7 +112,7 @@ impl Request for Read {
         PeerRequest::Read { partition, key, consistency }
     }
 
-    fn answer(answer: PeerAnswer) -> Result<Stored, PeerRefusal> {
+    fn answer(answer: PeerAnswer) -> Result<Stored, Rejection> {
         match answer {
             PeerAnswer::Value { record, staleness_ms } => Ok(Stored { record, staleness_ms }),
             other => Err(other.into_refusal()),
@@ -131,7 +131,7 @@ impl Request for Order {
         self,
         store: &LocalStore,
         deadline: Instant,
-    ) -> Result<ClusterOutcome, PeerRefusal> {
+    ) -> Result<ClusterOutcome, Rejection> {
         store.cluster(self.0, deadline).await
     }
 
@@ -139,7 +139,7 @@ impl Request for Order {
         PeerRequest::Cluster(self.0)
     }
 
-    fn answer(answer: PeerAnswer) -> Result<ClusterOutcome, PeerRefusal> {
+    fn answer(answer: PeerAnswer) -> Result<ClusterOutcome, Rejection> {
         match answer {
             PeerAnswer::Cluster(outcome) => Ok(outcome),
             other => Err(other.into_refusal()),
@@ -158,7 +158,7 @@ impl Request for Shares {
     type Answer = RatesByPrefix;
     const IS_READ: bool = true;
 
-    async fn execute(self, store: &LocalStore, _: Instant) -> Result<RatesByPrefix, PeerRefusal> {
+    async fn execute(self, store: &LocalStore, _: Instant) -> Result<RatesByPrefix, Rejection> {
         store.rate_shares(self.node, self.asked)
     }
 
@@ -166,7 +166,7 @@ impl Request for Shares {
         PeerRequest::RateShares { asked: self.asked }
     }
 
-    fn answer(answer: PeerAnswer) -> Result<RatesByPrefix, PeerRefusal> {
+    fn answer(answer: PeerAnswer) -> Result<RatesByPrefix, Rejection> {
         match answer {
             PeerAnswer::RateShares(shares) => Ok(shares),
             other => Err(other.into_refusal()),
@@ -184,7 +184,7 @@ pub(super) struct Transfer {
 impl Request for Transfer {
     type Answer = ();
 
-    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<(), PeerRefusal> {
+    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<(), Rejection> {
         store.transfer(self.group, self.to, deadline).await
     }
 
@@ -193,7 +193,7 @@ impl Request for Transfer {
         PeerRequest::TransferLeadership { group, to }
     }
 
-    fn answer(answer: PeerAnswer) -> Result<(), PeerRefusal> {
+    fn answer(answer: PeerAnswer) -> Result<(), Rejection> {
         match answer {
             PeerAnswer::Transferred => Ok(()),
             other => Err(other.into_refusal()),

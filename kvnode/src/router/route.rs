@@ -3,9 +3,9 @@
 use std::mem;
 use std::time::{Duration, Instant};
 
-use kvcore::GroupId;
 use kvcore::cluster::Health;
 use kvcore::partition::Command;
+use kvcore::{GroupId, Rejection};
 use placement::NodeId;
 use tokio::time::sleep;
 
@@ -13,7 +13,7 @@ use super::outages::LARGE_REQUEST_BYTES;
 use super::request::Request;
 use super::{RequestOptions, Router};
 use crate::rpc::error::RequestError;
-use crate::rpc::messages::{PeerRefusal, PeerRequest};
+use crate::rpc::messages::PeerRequest;
 use crate::transport::{CallError, NotSent};
 use crate::view::View;
 
@@ -130,7 +130,7 @@ impl Router {
                 Err(CallError::Lost | CallError::Deadline) => self.silent.add(to),
                 Err(CallError::NotSent(_)) => {}
             }
-            if let Ok(Err(PeerRefusal::NotLeader { .. })) = answer {
+            if let Ok(Err(Rejection::NotLeader { .. })) = answer {
                 let (now, timeout) =
                     (Instant::now(), self.node.view().scaled(LEADER_CHANGE_TIMEOUT));
                 let remaining = deadline.saturating_duration_since(now);
@@ -138,7 +138,7 @@ impl Router {
             }
             let next = match answer {
                 // That node is about to let another one lead.
-                Ok(Err(PeerRefusal::Storage { reason }))
+                Ok(Err(Rejection::Storage { reason }))
                     if Q::IS_READ && view.state.members(group).len() > 1 =>
                 {
                     unreadable = Some(RequestError::Storage { reason });
@@ -202,28 +202,28 @@ impl Router {
         }
     }
 
-    fn after_refusal<Q: Request>(&self, group: GroupId, request: &Q, refusal: PeerRefusal) -> Next {
+    fn after_refusal<Q: Request>(&self, group: GroupId, request: &Q, refusal: Rejection) -> Next {
         match refusal {
-            PeerRefusal::NotLeader { leader, epoch: _ } => Next::Ask(leader),
-            PeerRefusal::NoReplica { epoch: _ }
-            | PeerRefusal::NotInitialised
-            | PeerRefusal::Overwritten
-            | PeerRefusal::Expired
-            | PeerRefusal::ShuttingDown
-            | PeerRefusal::NotNow
-            | PeerRefusal::CopyBudget
-            | PeerRefusal::OtherCluster { .. } => Next::Ask(None),
-            PeerRefusal::OutcomeUnknown => after_unknown(request),
-            PeerRefusal::Overloaded => Next::Give(RequestError::Overloaded),
-            PeerRefusal::Throttled(limit) => Next::Give(RequestError::Throttled(limit)),
-            PeerRefusal::DiskFull => Next::Give(RequestError::DiskFull),
-            PeerRefusal::ReadOnly { until_ms } => Next::Give(RequestError::ReadOnly { until_ms }),
-            PeerRefusal::Storage { reason } => Next::Give(RequestError::Storage { reason }),
-            PeerRefusal::OutOfLimits => Next::Give(self.out_of_limits(request)),
-            PeerRefusal::Malformed
-            | PeerRefusal::BadFounding { .. }
-            | PeerRefusal::Cluster(_)
-            | PeerRefusal::NoSnapshot => {
+            Rejection::NotLeader { leader, epoch: _ } => Next::Ask(leader),
+            Rejection::NoReplica { epoch: _ }
+            | Rejection::NotInitialised
+            | Rejection::Overwritten
+            | Rejection::Expired
+            | Rejection::ShuttingDown
+            | Rejection::NotNow
+            | Rejection::CopyBudget
+            | Rejection::OtherCluster { .. } => Next::Ask(None),
+            Rejection::OutcomeUnknown => after_unknown(request),
+            Rejection::Overloaded => Next::Give(RequestError::Overloaded),
+            Rejection::Throttled(limit) => Next::Give(RequestError::Throttled(limit)),
+            Rejection::DiskFull => Next::Give(RequestError::DiskFull),
+            Rejection::ReadOnly { until_ms } => Next::Give(RequestError::ReadOnly { until_ms }),
+            Rejection::Storage { reason } => Next::Give(RequestError::Storage { reason }),
+            Rejection::OutOfLimits => Next::Give(self.out_of_limits(request)),
+            Rejection::Malformed
+            | Rejection::BadFounding { .. }
+            | Rejection::Cluster(_)
+            | Rejection::NoSnapshot => {
                 let reason = format!("{}: {refusal}", group.describe());
                 Next::Give(RequestError::Storage { reason })
             }
@@ -277,10 +277,10 @@ fn after_unknown<Q: Request>(request: &Q) -> Next {
 }
 
 /// Whether the node may have executed a request.
-fn is_left_open<T>(answer: &Result<Result<T, PeerRefusal>, CallError>) -> bool {
+fn is_left_open<T>(answer: &Result<Result<T, Rejection>, CallError>) -> bool {
     matches!(
         answer,
-        Err(CallError::Lost | CallError::Deadline) | Ok(Err(PeerRefusal::OutcomeUnknown))
+        Err(CallError::Lost | CallError::Deadline) | Ok(Err(Rejection::OutcomeUnknown))
     )
 }
 

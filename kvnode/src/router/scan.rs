@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use kvapi::scan::ScanOrder;
-use kvcore::GroupId;
 use kvcore::partition::Record;
+use kvcore::{GroupId, Rejection};
 use placement::{NodeId, PartitionId, key_tag};
 use tokio::time::{sleep, timeout_at};
 
@@ -23,7 +23,7 @@ use super::merge::{Merge, Next};
 use super::route::{ATTEMPT, PAUSE_FIRST, PAUSE_LONGEST, no_leader};
 use crate::rpc::error::RequestError;
 use crate::rpc::listing::{KeyRange, Listed};
-use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::runtime::memory::{Permit, Pool, Purpose};
 use crate::transport::{CallError, NotSent};
 
@@ -348,7 +348,7 @@ impl Router {
                 self.silent.remove(node);
                 return Ok(listed);
             }
-            Ok(Err(PeerRefusal::Overloaded)) | Err(CallError::NotSent(NotSent::Overloaded)) => {
+            Ok(Err(Rejection::Overloaded)) | Err(CallError::NotSent(NotSent::Overloaded)) => {
                 return Err(RequestError::Overloaded);
             }
             Err(CallError::Lost | CallError::Deadline) => self.silent.add(node),

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use kvcore::GroupId;
+use kvcore::{GroupId, Rejection};
 use kvredis::Reply;
 use kvredis::several::KeysRead;
 use placement::PartitionId;
@@ -11,7 +11,7 @@ use super::request::Request;
 use super::{RequestOptions, Router};
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
-use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 
 #[derive(Clone, Debug)]
 struct ReadKeys {
@@ -31,7 +31,7 @@ impl Request for ReadKeys {
         self,
         store: &LocalStore,
         deadline: Instant,
-    ) -> Result<Self::Answer, PeerRefusal> {
+    ) -> Result<Self::Answer, Rejection> {
         store.read_keys(self.partition, self.read, deadline).await
     }
 
@@ -40,7 +40,7 @@ impl Request for ReadKeys {
         PeerRequest::ReadKeys { partition, read }
     }
 
-    fn answer(answer: PeerAnswer) -> Result<Self::Answer, PeerRefusal> {
+    fn answer(answer: PeerAnswer) -> Result<Self::Answer, Rejection> {
         match answer {
             PeerAnswer::Replies(replies) => Ok(replies),
             other => Err(other.into_refusal()),

@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use kvapi::scan::ScanOrder;
 use kvcore::message::PeerMessage;
 use kvcore::partition::{Action, Command, Condition, Once, Write, WriteOutcome};
-use kvcore::{Event, Faults, GroupId, NotLeader, Refusal, Reply, Version};
+use kvcore::{Event, Faults, GroupId, Rejection, Reply, Version};
 use placement::{Epoch, NodeId};
 use storage::{Database, StorageSettings};
 use tempfile::TempDir;
@@ -27,7 +27,7 @@ use crate::replica::store::LocalStore;
 use crate::replica::transactions::TransactionQueues;
 use crate::rpc::error::{Outcome, RequestError};
 use crate::rpc::listing::KeyRange;
-use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::runtime::memory::Pool;
 use crate::transport::tests::support::{CLUSTER, member, registration, socket, state};
 use crate::transport::{Answerer, Listener, PeerService, Peers};
@@ -42,7 +42,7 @@ enum Reaction {
     /// Does not lead, and names who does.
     Name(Option<u128>),
     /// Refuses it.
-    Refuse(PeerRefusal),
+    Refuse(Rejection),
     /// Takes it and never answers.
     Hold,
 }
@@ -90,7 +90,7 @@ impl PeerService for Peer {
             }
             Reaction::Name(leader) => {
                 let leader = leader.map(NodeId::from_u128);
-                answerer.refuse(PeerRefusal::NotLeader { leader, epoch: Epoch::new(1) });
+                answerer.refuse(Rejection::NotLeader { leader, epoch: Epoch::new(1) });
             }
             Reaction::Late(by) => {
                 tokio::spawn(async move {
@@ -125,16 +125,17 @@ fn fake_core(script: Script) -> CoreHandle {
             let answer = match script.next() {
                 Reaction::Apply => Reply::Written(WriteOutcome::Put(Version(7))),
                 Reaction::Name(leader) => {
-                    Reply::NotLeader(NotLeader { leader: leader.map(NodeId::from_u128) })
+                    let leader = leader.map(NodeId::from_u128);
+                    Reply::Refused(Rejection::NotLeader { leader, epoch: Epoch::new(1) })
                 }
-                Reaction::Refuse(PeerRefusal::Overwritten) => Reply::Refused(Refusal::Overwritten),
-                Reaction::Refuse(_) => Reply::Refused(Refusal::Overloaded),
+                Reaction::Refuse(Rejection::Overwritten) => Reply::Refused(Rejection::Overwritten),
+                Reaction::Refuse(_) => Reply::Refused(Rejection::Overloaded),
                 Reaction::Hold | Reaction::Late(_) => {
                     held.push(reply);
                     continue;
                 }
             };
-            reply.answer(answer, Epoch::new(1), None);
+            reply.answer(answer, None);
         }
     });
     handle
@@ -241,7 +242,7 @@ async fn a_write_goes_to_the_leader_that_a_refusal_names() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_whose_outcome_is_unknown_is_not_sent_to_another_node() {
-    let unknown = Script::new([Reaction::Refuse(PeerRefusal::OutcomeUnknown)]);
+    let unknown = Script::new([Reaction::Refuse(Rejection::OutcomeUnknown)]);
     let setup = setup([Script::default(), unknown, Script::new([Reaction::Apply])]).await;
     let key = key_of(&setup.router, &[2]);
     let error = setup.router.write(put(&key), within(LONG)).await.unwrap_err();
@@ -283,7 +284,7 @@ async fn a_node_that_hangs_keeps_one_write_waiting_and_not_the_next() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_whose_answer_was_lost_is_asked_of_another_node() {
-    let unknown = Script::new([Reaction::Refuse(PeerRefusal::OutcomeUnknown)]);
+    let unknown = Script::new([Reaction::Refuse(Rejection::OutcomeUnknown)]);
     let setup = setup([Script::default(), unknown, Script::new([Reaction::Apply])]).await;
     let key = key_of(&setup.router, &[2, 3]);
     let served = setup.router.read(key, Consistency::Linearizable, within(LONG)).await.unwrap();
@@ -441,7 +442,7 @@ async fn a_write_that_takes_effect_once_does_not_wait_for_a_leader_that_hangs() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overwritten_command_is_tried_again() {
-    let here = Script::new([Reaction::Refuse(PeerRefusal::Overwritten), Reaction::Name(Some(2))]);
+    let here = Script::new([Reaction::Refuse(Rejection::Overwritten), Reaction::Name(Some(2))]);
     let setup = setup([here, Script::new([Reaction::Apply]), Script::default()]).await;
     let key = key_of(&setup.router, &[1, 2]);
     let served = setup.router.write(put(&key), within(LONG)).await.unwrap();
@@ -450,7 +451,7 @@ async fn an_overwritten_command_is_tried_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_queue_elsewhere_is_said_at_once() {
-    let full = Script::new([Reaction::Refuse(PeerRefusal::Overloaded)]);
+    let full = Script::new([Reaction::Refuse(Rejection::Overloaded)]);
     let setup = setup([Script::default(), full, Script::new([Reaction::Apply])]).await;
     let key = key_of(&setup.router, &[2]);
     let error = setup.router.write(put(&key), within(LONG)).await.unwrap_err();

@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use kvcore::GroupId;
 use kvcore::cluster::Health;
+use kvcore::{GroupId, Rejection};
 use kvredis::script::{Script, ScriptId};
 use kvredis::transaction::{Transaction, Verdict};
 use placement::PartitionId;
@@ -15,7 +15,7 @@ use super::{RequestOptions, Router};
 use crate::replica::sizes::check_key;
 use crate::replica::store::LocalStore;
 use crate::rpc::error::RequestError;
-use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 
 #[derive(Clone, Debug)]
 struct Transact {
@@ -30,7 +30,7 @@ impl Request for Transact {
         self.transaction.size()
     }
 
-    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Verdict, PeerRefusal> {
+    async fn execute(self, store: &LocalStore, deadline: Instant) -> Result<Verdict, Rejection> {
         store.transact(self.partition, *self.transaction, deadline).await
     }
 
@@ -39,7 +39,7 @@ impl Request for Transact {
         PeerRequest::Transact { partition, transaction }
     }
 
-    fn answer(answer: PeerAnswer) -> Result<Verdict, PeerRefusal> {
+    fn answer(answer: PeerAnswer) -> Result<Verdict, Rejection> {
         match answer {
             PeerAnswer::Transacted(verdict) => Ok(verdict),
             other => Err(other.into_refusal()),

@@ -12,7 +12,7 @@ use kvcore::identity::Fence;
 use kvcore::outline::Anchor;
 use kvcore::partition::{Command, WriteOutcome};
 use kvcore::report::NodeReport;
-use kvcore::{ClusterId, GroupId, Level, LogIndex, Revision, SnapshotId};
+use kvcore::{ClusterId, GroupId, Level, LogIndex, Rejection, Revision, SnapshotId};
 use kvredis::Reply;
 use kvredis::script::ScriptId;
 use kvredis::several::KeysRead;
@@ -200,7 +200,7 @@ pub enum PeerAnswer {
     /// A chunk of a snapshot.
     Chunk(Bytes),
     /// The request was not served.
-    Refused(PeerRefusal),
+    Refused(Rejection),
     /// The leadership moved.
     Transferred,
     /// The founding that the answering node accepted; none if it came to its cluster otherwise.
@@ -256,92 +256,6 @@ pub struct Identity {
     pub registration: Registration,
     /// The cluster that it accepted, for ever.
     pub cluster: Option<ClusterId>,
-}
-
-/// Why a node did not serve a request. Only [`PeerRefusal::OutcomeUnknown`] leaves anything open:
-/// every other one means that nothing was changed.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
-pub enum PeerRefusal {
-    /// It knows no cluster yet.
-    #[error("the node does not belong to a cluster yet")]
-    NotInitialised,
-    /// It does not lead the group.
-    #[error("the node does not lead the group")]
-    NotLeader {
-        /// The leader that it knows.
-        leader: Option<NodeId>,
-        /// Its epoch.
-        epoch: Epoch,
-    },
-    /// It holds no replica of the group.
-    #[error("the node holds no replica of the group")]
-    NoReplica {
-        /// Its epoch.
-        epoch: Epoch,
-    },
-    /// A queue is full.
-    #[error("the node is overloaded")]
-    Overloaded,
-    /// Another leader's entry took the command's place.
-    #[error("the command was overwritten by another leader's entry")]
-    Overwritten,
-    /// The command was proposed, and what became of it cannot be known.
-    #[error("the outcome is unknown")]
-    OutcomeUnknown,
-    /// The deadline had passed when the request arrived.
-    #[error("the deadline had passed when the request arrived")]
-    Expired,
-    /// It belongs to another cluster.
-    #[error("the node belongs to cluster {cluster}")]
-    OtherCluster {
-        /// Its cluster.
-        cluster: ClusterId,
-    },
-    /// The founding is not one that it can accept.
-    #[error("invalid bootstrap request: {reason}")]
-    BadFounding {
-        /// Why.
-        reason: String,
-    },
-    /// Group 0 refused the command.
-    #[error("the cluster rejected the request: {0}")]
-    Cluster(ClusterRefusal),
-    /// It does not have the snapshot, or not this piece.
-    #[error("the node does not have the snapshot")]
-    NoSnapshot,
-    /// A part of the command exceeds a limit.
-    #[error("a part of the request exceeds a limit of the node")]
-    OutOfLimits,
-    /// Its disk has no room.
-    #[error("the node's disk is full")]
-    DiskFull,
-    /// Its store could not be read or written.
-    #[error("the node's store failed: {reason}")]
-    Storage {
-        /// The store's own words.
-        reason: String,
-    },
-    /// It does not understand the request.
-    #[error("the node does not support the request")]
-    Malformed,
-    /// It is about to stop.
-    #[error("the node is shutting down")]
-    ShuttingDown,
-    /// The state of the group does not allow it now; it may soon.
-    #[error("the group's current state does not allow the request")]
-    NotNow,
-    /// Its budget for copies is used up for the moment, or copies are paused: ask again.
-    #[error("the node's transfer limit is reached")]
-    CopyBudget,
-    /// The partition takes no writes for now. On the wire this is the command's outcome.
-    #[error("the partition is read-only")]
-    ReadOnly {
-        /// Until when, in unix milliseconds.
-        until_ms: u64,
-    },
-    /// Too few nodes of the partition keep up with writes. Since feature level 7.
-    #[error("writes are throttled: {0}")]
-    Throttled(kvcore::flow::Limit),
 }
 
 impl PeerRequest {
@@ -411,8 +325,8 @@ impl PeerAnswer {
     /// Why this is not the answer that was waited for: a refusal says so, and an answer to something else leaves
     /// everything open.
     #[must_use]
-    pub fn into_refusal(self) -> PeerRefusal {
-        if let Self::Refused(refusal) = self { refusal } else { PeerRefusal::OutcomeUnknown }
+    pub fn into_refusal(self) -> Rejection {
+        if let Self::Refused(refusal) = self { refusal } else { Rejection::OutcomeUnknown }
     }
 
     /// The newest feature level that both nodes support, from the answer to [`PeerRequest::SupportedLevel`]. A

@@ -17,7 +17,7 @@ use futures_util::stream::FuturesOrdered;
 use kvcore::cluster::{CopyLimits, Health};
 use kvcore::message::CopyFailure;
 use kvcore::snapshot::SnapshotManifest;
-use kvcore::{Event, Generation, GroupId, SnapshotId};
+use kvcore::{Event, Generation, GroupId, Rejection, SnapshotId};
 use metrics::{counter, gauge};
 use placement::{NodeId, PartitionId};
 use storage::snapshot::{InstallError, SnapshotInstaller};
@@ -34,7 +34,7 @@ use super::stalled::StalledSources;
 use super::throttle::{Direction, Throttle};
 use crate::core_handle::CoreHandle;
 use crate::observability::log_once::LogOnce;
-use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::runtime::threads::{Stopping, Threads};
 use crate::transport::{CallError, NotSent, Peers};
 use crate::view::{View, ViewHandle};
@@ -448,8 +448,8 @@ impl Copier {
                     stalled.remove(source);
                     return Ok(Some(bytes));
                 }
-                Ok(PeerAnswer::Refused(PeerRefusal::NoSnapshot)) => return Err(CopyError::Gone),
-                Ok(PeerAnswer::Refused(PeerRefusal::CopyBudget)) => {
+                Ok(PeerAnswer::Refused(Rejection::NoSnapshot)) => return Err(CopyError::Gone),
+                Ok(PeerAnswer::Refused(Rejection::CopyBudget)) => {
                     throttle.refund(chunk_bytes);
                     return Ok(None);
                 }

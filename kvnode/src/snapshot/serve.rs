@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvcore::cluster::CopyLimits;
-use kvcore::{Event, GroupId, SnapshotId};
+use kvcore::{Event, GroupId, Rejection, SnapshotId};
 use metrics::{counter, gauge};
 use placement::NodeId;
 use storage::chain;
@@ -18,7 +18,7 @@ use super::limits::of_voters;
 use super::memory::ChunkMemory;
 use super::throttle::{Direction, Throttle};
 use crate::core_handle::CoreHandle;
-use crate::rpc::messages::{PeerAnswer, PeerRefusal};
+use crate::rpc::messages::PeerAnswer;
 use crate::runtime::threads::Threads;
 use crate::transport::Answerer;
 use crate::view::ViewHandle;
@@ -118,7 +118,7 @@ impl SnapshotSource {
     ) {
         let budget = if self.views.restores(to, group) { &self.voters } else { &self.moves };
         if !budget.admit(to, group) {
-            answerer.refuse(PeerRefusal::CopyBudget);
+            answerer.refuse(Rejection::CopyBudget);
             return;
         }
         let room = async {
@@ -128,7 +128,7 @@ impl SnapshotSource {
             self.memory.reserve(least.max(self.chunk_bytes.load(Ordering::Relaxed))).await
         };
         let Ok(mut reserved) = tokio::time::timeout(BUDGET_PATIENCE, room).await else {
-            answerer.refuse(PeerRefusal::CopyBudget);
+            answerer.refuse(Rejection::CopyBudget);
             return;
         };
         let snapshots = self.snapshots.clone();
@@ -153,16 +153,16 @@ impl SnapshotSource {
             Ok(Err(error @ (ChunkError::NoSnapshot(_) | ChunkError::NoChunk { .. }))) => {
                 let partition = group.label();
                 tracing::debug!(%partition, %error, "a chunk of a copy is not served");
-                answerer.refuse(PeerRefusal::NoSnapshot);
+                answerer.refuse(Rejection::NoSnapshot);
             }
             Ok(Err(ChunkError::Storage(error))) => {
                 let partition = group.label();
                 tracing::warn!(%partition, chunk = number, "cannot read a snapshot to send it: {error}");
-                answerer.refuse(PeerRefusal::NoSnapshot);
+                answerer.refuse(Rejection::NoSnapshot);
                 self.snapshots.discard(id);
                 self.core.deliver(Event::DataUnreadable { group, reason: chain(&error) }).await;
             }
-            Err(_stopping) => answerer.refuse(PeerRefusal::ShuttingDown),
+            Err(_stopping) => answerer.refuse(Rejection::ShuttingDown),
         }
     }
 

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use kvcore::Rejection;
 use metrics::counter;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::{Notify, mpsc};
@@ -15,7 +16,7 @@ use super::body::append_answer;
 use super::frame::{FrameError, FrameKind, Sender, append_frame};
 use super::outbox::FRAME_BYTES_SOFT;
 use crate::identity::local::LocalNode;
-use crate::rpc::messages::{PeerAnswer, PeerRefusal};
+use crate::rpc::messages::PeerAnswer;
 use crate::runtime::memory::Pool;
 
 /// Requests of one connection that may be under way.
@@ -75,7 +76,7 @@ impl AnswerQueue {
         let is_large_value = matches!(answer, PeerAnswer::Value { .. } | PeerAnswer::Replies(_))
             && answer.size() >= LARGE_VALUE_BYTES;
         if is_large_value && self.backlog.is_overdrawn() {
-            answer = PeerAnswer::Refused(PeerRefusal::Overloaded);
+            answer = PeerAnswer::Refused(Rejection::Overloaded);
         }
         self.under_way.fetch_sub(1, Ordering::Relaxed);
         self.queued.fetch_add(1, Ordering::Relaxed);
@@ -105,7 +106,7 @@ impl Answerer {
 impl Drop for Answerer {
     fn drop(&mut self) {
         if let Some(queue) = self.queue.take() {
-            queue.push(self.id, PeerAnswer::Refused(PeerRefusal::OutcomeUnknown));
+            queue.push(self.id, PeerAnswer::Refused(Rejection::OutcomeUnknown));
         }
     }
 }

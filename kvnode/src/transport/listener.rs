@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvapi::stream::Stream;
+use kvcore::Rejection;
 use kvcore::message::PeerMessage;
 use metrics::{Counter, counter};
 use placement::{Epoch, NodeId, NodeName};
@@ -34,7 +35,7 @@ use super::slots::Slots;
 use super::socket;
 use crate::identity::local::LocalNode;
 use crate::observability::log_once::LogOnce;
-use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::runtime::memory::Purpose;
 
 /// A complaint about an address is told again when there was no reason for it for this long.
@@ -386,16 +387,16 @@ impl Connection {
                 let request = match parsed.request {
                     Ok(request) => request,
                     Err(_undecodable) => {
-                        admitted.refuse(PeerRefusal::Malformed);
+                        admitted.refuse(Rejection::Malformed);
                         continue;
                     }
                 };
                 if !remote.may_ask(&request) {
-                    admitted.refuse(PeerRefusal::Malformed);
+                    admitted.refuse(Rejection::Malformed);
                     continue;
                 }
                 if queue.is_overloaded() {
-                    admitted.refuse(PeerRefusal::Overloaded);
+                    admitted.refuse(Rejection::Overloaded);
                     continue;
                 }
                 self.service.request(remote.node, request, now + parsed.remaining, admitted);
@@ -435,7 +436,7 @@ impl Connection {
 
 impl Answerer {
     /// Refuses the request.
-    pub fn refuse(self, refusal: PeerRefusal) {
+    pub fn refuse(self, refusal: Rejection) {
         self.answer(PeerAnswer::Refused(refusal));
     }
 }

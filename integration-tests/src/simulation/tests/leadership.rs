@@ -1,6 +1,6 @@
 //! Stories of leaders: killed, paused, cut off, handing on.
 
-use kvcore::{Event, GroupId, Refusal, Reply, Version};
+use kvcore::{Event, GroupId, Rejection, Reply, Version};
 
 use super::stage::{FOR_EVER, MOMENT, Stage, TAKE_OVER, group, serving_leader, stored};
 use crate::simulation::profile::{MILLIS, SECONDS};
@@ -47,7 +47,7 @@ fn a_paused_leader_serves_nothing_old_when_it_goes_on() {
     assert!(!stage.holds_lease(leader));
     for request in [write, read] {
         let reply = stage.answer(request).cloned();
-        let refused = matches!(reply, Some(Reply::NotLeader(_) | Reply::Refused(_)));
+        let refused = matches!(reply, Some(Reply::Refused(_)));
         assert!(refused, "{reply:?}");
     }
     assert_eq!(stage.stored(next, "k").map(|record| record.value), Some("new".into()));
@@ -57,7 +57,7 @@ fn a_paused_leader_serves_nothing_old_when_it_goes_on() {
 #[test]
 fn a_leader_that_reaches_clients_but_no_followers_acknowledges_nothing() {
     // Its entry was overwritten: that is known once the other leader's entry is applied.
-    assert_eq!(write_to_an_isolated_leader(0), Reply::Refused(Refusal::Overwritten));
+    assert_eq!(write_to_an_isolated_leader(0), Reply::Refused(Rejection::Overwritten));
     // Without a leader, it cannot know, and does not keep the client waiting.
     assert_eq!(write_to_an_isolated_leader(2 * SECONDS), Reply::Unknown);
 }
@@ -77,7 +77,7 @@ fn write_to_an_isolated_leader(isolated_for: u64) -> Reply {
     let version = stage.write(next, "k", "kept");
     stage.run(isolated_for);
     assert!(!stage.holds_lease(leader), "it cannot hold a lease without followers");
-    assert!(matches!(stage.answer(read), None | Some(Reply::NotLeader(_))));
+    assert!(matches!(stage.answer(read), None | Some(Reply::Refused(Rejection::NotLeader { .. }))));
     stage.world.network.mend();
     let reply = stage.await_answer(write);
     stage.until("the old leader to follow", |world| {
@@ -134,7 +134,7 @@ fn a_transfer_without_an_answer_is_given_up_and_ends_the_lease_of_its_term() {
     assert!(!stage.holds_lease(leader), "the order to campaign may be on its way");
     let write = stage.put(leader, "k", "v");
     stage.within(200 * MILLIS, "an answer", |world| world.answers.contains_key(&transfer));
-    assert_eq!(stage.answer(transfer), Some(&Reply::Refused(Refusal::NotNow)));
+    assert_eq!(stage.answer(transfer), Some(&Reply::Refused(Rejection::NotNow)));
     assert!(matches!(stage.await_answer(write), Reply::Written(_)), "proposals go on");
     let read = stage.read(leader);
     assert_eq!(stage.await_answer(read), Reply::Readable, "reads go by rounds");
@@ -150,7 +150,7 @@ fn leadership_is_not_handed_to_a_replica_that_lags() {
     stage.world.stall(followers[0], 2 * SECONDS);
     stage.write(leader, "k", "v");
     let transfer = stage.transfer(leader, followers[0]);
-    assert_eq!(stage.await_answer(transfer), Reply::Refused(Refusal::NotNow));
+    assert_eq!(stage.await_answer(transfer), Reply::Refused(Rejection::NotNow));
     assert_eq!(stage.leader(), leader);
     let transfer = stage.transfer(leader, followers[1]);
     assert_eq!(stage.await_answer(transfer), Reply::Done);

@@ -164,8 +164,8 @@ fn a_leader_outside_its_configuration_serves_nothing_and_hands_on() {
     let write = stage.put(going, "k", "from outside");
     let read = stage.read(going);
     assert!(!stage.holds_lease(going));
-    assert!(matches!(stage.await_answer(write), Reply::NotLeader(_)));
-    assert!(matches!(stage.await_answer(read), Reply::NotLeader(_)));
+    assert!(matches!(stage.await_answer(write), Reply::Refused(Rejection::NotLeader { .. })));
+    assert!(matches!(stage.await_answer(read), Reply::Refused(Rejection::NotLeader { .. })));
     stage.within(2 * SECONDS, "a voter to lead", |world| {
         serving_leader(world, group()).is_some_and(|it| it != going)
     });

@@ -11,8 +11,8 @@ use crate::flow::log_space::{LogPressure, RetainedLogs};
 use crate::flow::{Limit, Load, Pace, Pressure};
 use crate::group::Turn;
 use crate::level::Level;
-use crate::shard_message::Change;
 use crate::message::{ClockSample, DiskRoom, LedPartitions, NodeHeartbeat, PeerMessage};
+use crate::shard_message::Change;
 use crate::shards::Shards;
 
 /// A node that was asked for its view has this long to send it, before another one is asked.

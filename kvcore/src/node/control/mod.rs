@@ -22,8 +22,8 @@ use crate::group::{Replica, Turn, Work};
 use crate::identity::Provenance;
 use crate::ids::{GroupId, Revision};
 use crate::level::Level;
-use crate::shard_message::{Change, ControlMessage, ShardReport};
 use crate::message::{GroupReport, PeerMessage};
+use crate::shard_message::{Change, ControlMessage, ShardReport};
 use crate::time::Time;
 
 /// A node's knowledge of the cluster, and its decisions about it. It reaches partitions only through [`ControlMessage`]s.

@@ -8,10 +8,11 @@ use placement::NodeId;
 use super::Control;
 use crate::cluster::refounded;
 use crate::configuration::Configuration;
-use crate::event::{Refusal, Reply};
+use crate::event::Reply;
 use crate::group::{BIRTH, Birth, Replica, Turn};
 use crate::ids::{GroupId, LogIndex, LogPosition, Term};
 use crate::level::Level;
+use crate::rejection::Rejection;
 use crate::storage::WriteOp;
 use crate::time::Time;
 
@@ -27,7 +28,7 @@ impl<R> Control<R> {
         let known = replica.and_then(|it| it.machine.last_cluster_state(&it.raft));
         let newest = self.host.view.clone().into_iter().chain(known).max_by_key(|it| it.revision);
         let Some(state) = newest.filter(|it| !is_led && it.level >= Level::REPAIRS) else {
-            turn.reply(reply, Reply::Refused(Refusal::NotNow));
+            turn.reply(reply, Reply::Refused(Rejection::NotNow));
             return;
         };
         let at_ms = turn.clocks.own_ms(turn.now);

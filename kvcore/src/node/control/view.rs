@@ -10,8 +10,8 @@ use crate::event::{Alarm, Effect};
 use crate::group::Turn;
 use crate::ids::Revision;
 use crate::level::Level;
-use crate::shard_message::{Change, ControlMessage};
 use crate::message::PeerMessage;
+use crate::shard_message::{Change, ControlMessage};
 
 impl<R> Control<R> {
     /// Adopts a view that no peer has sent, if it is newer and sound.

@@ -10,8 +10,8 @@ use self::scrub::Scrubber;
 use super::gauges::Gauges;
 use super::host::Host;
 use crate::group::{Replica, Turn};
-use crate::shard_message::{Change, ControlMessage, ShardReport};
 use crate::message::LedPartitions;
+use crate::shard_message::{Change, ControlMessage, ShardReport};
 use crate::time::Time;
 
 /// A subset of a node's partition replicas. It learns of the rest of the node only through [`ControlMessage`]s.

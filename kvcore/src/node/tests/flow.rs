@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use super::harness::Trio;
 use super::{PARTITION, group, write};
-use crate::event::{Event, Refusal, Reply};
+use crate::event::{Event, Reply};
 use crate::flow::{Limit, Pressure};
 use crate::level::Level;
+use crate::rejection::Rejection;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -51,7 +52,7 @@ fn without_a_majority_that_keeps_up_writes_are_rejected_by_the_limit_and_the_lea
     let before = term(&trio);
     followers.into_iter().for_each(|node| press(&mut trio, node, 1000));
     trio.run_for(20 * SECOND);
-    let throttled = Reply::Refused(Refusal::Throttled(Limit::Level0));
+    let throttled = Reply::Refused(Rejection::Throttled(Limit::Level0));
     assert_eq!(write(&mut trio, leader, "k", "v"), throttled);
     let read = trio.ask(leader, |reply| Event::Read { partition: PARTITION, reply });
     assert_eq!(read, Reply::Readable);
@@ -99,5 +100,5 @@ fn a_leader_whose_pressure_rises_fast_hands_over_before_it_rejects_a_write() {
 fn before_the_upgrade_is_finished_a_leader_goes_by_its_own_pressure_and_names_no_limit() {
     let (mut trio, leader, _) = settled(Level::OVERLAPPING_PLAN_RECOVERY);
     press(&mut trio, leader, 1000);
-    assert_eq!(write(&mut trio, leader, "k", "v"), Reply::Refused(Refusal::Overloaded));
+    assert_eq!(write(&mut trio, leader, "k", "v"), Reply::Refused(Rejection::Overloaded));
 }

@@ -6,9 +6,10 @@ use raft::eraftpb::{Message, MessageType};
 
 use super::harness::Trio;
 use super::{PARTITION, group, put, write};
-use crate::event::{Event, Refusal, Reply};
+use crate::event::{Event, Reply};
 use crate::flow::Pressure;
 use crate::message::PeerMessage;
+use crate::rejection::Rejection;
 
 fn settled() -> (Trio, usize, [usize; 2]) {
     let mut trio = Trio::found(0);
@@ -63,7 +64,7 @@ fn a_leader_whose_followers_take_no_entries_gives_its_writes_up_and_accepts_no_m
     let command = put("k", "v");
     let request = trio.send(leader, |reply| Event::Write { partition: PARTITION, command, reply });
     assert_eq!(trio.run_until("a response", |trio| trio.answer(request)), Reply::Unknown);
-    assert_eq!(write(&mut trio, leader, "next", "v"), Reply::Refused(Refusal::Overloaded));
+    assert_eq!(write(&mut trio, leader, "next", "v"), Reply::Refused(Rejection::Overloaded));
     assert_eq!(term(&trio), before);
 
     followers.into_iter().for_each(|it| trio.tell(it, Event::StorePressure(Pressure::default())));

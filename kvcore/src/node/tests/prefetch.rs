@@ -7,11 +7,12 @@ use placement::PartitionId;
 
 use super::harness::Trio;
 use super::{PARTITION, group, put, with_leader, write};
-use crate::event::{Event, Refusal, Reply};
+use crate::event::{Event, Reply};
 use crate::flow::Limit;
 use crate::ids::{GroupId, LogIndex};
 use crate::level::Level;
 use crate::partition::{Action, Command, Condition, Lifetime, Write};
+use crate::rejection::Rejection;
 use crate::settings::Settings;
 use crate::storage::PrefetchTicket;
 
@@ -166,7 +167,7 @@ fn a_backlog_behind_slow_reads_ends_in_rejected_writes() {
     send(&mut trio, leader, Command::Write(on("n", INCREMENT)));
     send(&mut trio, leader, put("long", &"x".repeat(100_000)));
     trio.run_for(SECOND);
-    let throttled = Reply::Refused(Refusal::Throttled(Limit::ApplyBacklog));
+    let throttled = Reply::Refused(Rejection::Throttled(Limit::ApplyBacklog));
     assert_eq!(write(&mut trio, leader, "k", "v"), throttled);
     trio.end_slow_reads();
     trio.run_for(SECOND);

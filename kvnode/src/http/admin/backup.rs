@@ -19,7 +19,7 @@ use kvapi::headers::CONTENT_TYPE_DEFAULT;
 use kvcore::partition::Restored;
 use kvcore::{Level, Version};
 
-use crate::frontend::rejection::{Refusal, not_initialised, of_body, of_request, refuse};
+use crate::frontend::rejection::{ApiError, not_initialised, of_body, of_request, refuse};
 use crate::http::kv::key_params::Binary;
 use crate::http::server::app::App;
 use crate::http::server::body::read;
@@ -47,7 +47,7 @@ pub async fn contents(
     Deadline(deadline): Deadline,
     Params(params): Params<ContentsParams>,
     extensions: http::Extensions,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let view = app.admin().view().ok_or_else(not_initialised)?;
     let partition = params.partition;
     if partition.as_usize() >= view.ring.partition_bits().partitions().count() {
@@ -105,7 +105,7 @@ pub async fn restore(
     Deadline(deadline): Deadline,
     Params(RestoreParams { above }): Params<RestoreParams>,
     request: Request,
-) -> Result<StatusCode, Refusal> {
+) -> Result<StatusCode, ApiError> {
     app.require_level(Level::BACKUPS_AND_MIRRORS, "restoring a backup")?;
     if Version(above) > Version::RAISED_MAX {
         let detail = format!("`above` must be at most {}", Version::RAISED_MAX);

@@ -20,7 +20,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use crate::control::commands::{draft_in, not_upgraded};
-use crate::frontend::rejection::{Refusal, not_initialised, refuse};
+use crate::frontend::rejection::{ApiError, not_initialised, refuse};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 use crate::http::server::problem::{of_init, of_transfer};
@@ -71,14 +71,16 @@ pub async fn node(
 pub async fn status(
     State(app): State<Arc<App>>,
     Params(params): Params<ReplicasParams>,
-) -> Result<Json<ClusterStatus>, Refusal> {
+) -> Result<Json<ClusterStatus>, ApiError> {
     let service = app.admin();
     let (view, reports) = view_and_reports(service).await?;
     Ok(Json(status_of(service, &view, &reports, params.replicas).await))
 }
 
 /// The newest view, and the reports of its nodes.
-pub async fn view_and_reports(service: &dyn AdminService) -> Result<(Arc<View>, Reports), Refusal> {
+pub async fn view_and_reports(
+    service: &dyn AdminService,
+) -> Result<(Arc<View>, Reports), ApiError> {
     let collect = || service.reports(true, Instant::now() + REPORT_TIMEOUT);
     let known = service.view();
     // Concurrently: without a majority, both wait for their timeouts.
@@ -112,7 +114,7 @@ pub async fn view_and_reports(service: &dyn AdminService) -> Result<(Arc<View>, 
 pub async fn usage(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
-) -> Result<Json<Usage>, Refusal> {
+) -> Result<Json<Usage>, ApiError> {
     let view = app.admin().view().ok_or_else(not_initialised)?;
     let reports = app.admin().reports(true, Instant::now() + REPORT_TIMEOUT).await;
     Ok(Json(status::usage(&view, &reports)))
@@ -148,7 +150,7 @@ pub async fn status_of(
 pub async fn ring_history(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
-) -> Result<Json<RingHistory>, Refusal> {
+) -> Result<Json<RingHistory>, ApiError> {
     let view = app.admin().newest_view().await.ok_or_else(not_initialised)?;
     Ok(Json(status::ring_history(&view)))
 }
@@ -176,7 +178,7 @@ pub struct PartitionsParams {
 pub async fn partitions(
     State(app): State<Arc<App>>,
     Params(PartitionsParams { replicas, cluster }): Params<PartitionsParams>,
-) -> Result<Json<PartitionReport>, Refusal> {
+) -> Result<Json<PartitionReport>, ApiError> {
     let view = app.admin().view().ok_or_else(not_initialised)?;
     let reports = app.admin().reports(cluster, Instant::now() + REPORT_TIMEOUT).await;
     Ok(Json(describe_partitions(&view, &reports, replicas, cluster)))
@@ -193,7 +195,7 @@ pub async fn init(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
     Json(request): Json<InitRequest>,
-) -> Result<Json<InitAnswer>, Refusal> {
+) -> Result<Json<InitAnswer>, ApiError> {
     let options = founding_options(&request)?;
     let founded = app.admin().init(request.founders, options).await.map_err(of_init)?;
     match founded.start {
@@ -218,13 +220,13 @@ pub async fn transfer(
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
     Json(TransferRequest { partition, to }): Json<TransferRequest>,
-) -> Result<Json<TransferAnswer>, Refusal> {
+) -> Result<Json<TransferAnswer>, ApiError> {
     let moved = app.admin().transfer(partition, to.clone(), deadline).await;
     moved.map_err(|error| of_transfer(error, app.admin().view().as_deref()))?;
     Ok(Json(TransferAnswer { partition, leader: to }))
 }
 
-fn founding_options(request: &InitRequest) -> Result<FoundingOptions, Refusal> {
+fn founding_options(request: &InitRequest) -> Result<FoundingOptions, ApiError> {
     let malformed = |detail: String| refuse(ProblemCode::MalformedRequest, detail);
     if request.founders.is_empty() || request.founders.len() > FOUNDERS_MAX {
         return Err(malformed(format!("`founders` must list 1 to {FOUNDERS_MAX} peer addresses")));

@@ -13,7 +13,7 @@ use kvcore::Level;
 use placement::{NodeId, NodeName};
 
 use crate::control::commands::CommandError;
-use crate::frontend::rejection::{Refusal, not_initialised};
+use crate::frontend::rejection::{ApiError, not_initialised};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 use crate::rpc::compaction::{CompactionCall, CompactionReport};
@@ -31,7 +31,7 @@ pub async fn compaction_status(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
-) -> Result<Json<CompactionStatus>, Refusal> {
+) -> Result<Json<CompactionStatus>, ApiError> {
     call_nodes(&app, Vec::new(), CompactionCall::Report, deadline).await.map(Json)
 }
 
@@ -50,7 +50,7 @@ pub async fn start_compaction(
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
     Json(CompactionRequest { nodes }): Json<CompactionRequest>,
-) -> Result<Json<CompactionStatus>, Refusal> {
+) -> Result<Json<CompactionStatus>, ApiError> {
     call_nodes(&app, nodes, CompactionCall::Start, deadline).await.map(Json)
 }
 
@@ -59,7 +59,7 @@ async fn call_nodes(
     names: Vec<NodeName>,
     call: CompactionCall,
     deadline: Instant,
-) -> Result<CompactionStatus, Refusal> {
+) -> Result<CompactionStatus, ApiError> {
     if app.require_level(Level::MANUAL_COMPACTION, "").is_err() {
         // This node may not have heard yet that the upgrade was finished a moment ago.
         app.admin().newest_view().await;
@@ -75,7 +75,7 @@ async fn call_nodes(
 }
 
 /// The nodes with these names; without any names, all nodes that are not fenced.
-fn select(app: &App, mut names: Vec<NodeName>) -> Result<BTreeMap<NodeName, NodeId>, Refusal> {
+fn select(app: &App, mut names: Vec<NodeName>) -> Result<BTreeMap<NodeName, NodeId>, ApiError> {
     let view = app.admin().view().ok_or_else(not_initialised)?;
     if names.is_empty() {
         let current = view.state.nodes.iter().filter(|(node, _)| !view.state.is_barred(**node));

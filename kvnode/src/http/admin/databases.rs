@@ -7,12 +7,12 @@ use kvapi::ProblemCode;
 use kvapi::scan::{PAGE_BYTES_MAX, ScanOrder};
 use kvredis::Database;
 
-use crate::frontend::rejection::{Refusal, of_request, refuse};
+use crate::frontend::rejection::{ApiError, of_request, refuse};
 use crate::http::server::app::App;
 use crate::rpc::listing::KeyRange;
 
 /// Rejects the request if an existing key would become part of a database, where `FLUSHDB` could delete it.
-pub async fn require_unused(app: &App, deadline: Instant) -> Result<(), Refusal> {
+pub async fn require_unused(app: &App, deadline: Instant) -> Result<(), ApiError> {
     let view = app.service().newest_view().await;
     if view.as_ref().is_some_and(|view| view.state.settings.redis_databases) {
         return Ok(());

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use utoipa::IntoParams;
 
 use crate::frontend::auth::{Caller, Need};
-use crate::frontend::rejection::{Refusal, not_initialised};
+use crate::frontend::rejection::{ApiError, not_initialised};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Json, Params};
 use crate::http::server::values::text_or_base64;
@@ -47,7 +47,7 @@ pub async fn hot_keys(
     State(app): State<Arc<App>>,
     caller: Caller,
     Params(HotKeysParams { limit }): Params<HotKeysParams>,
-) -> Result<Json<HotKeys>, Refusal> {
+) -> Result<Json<HotKeys>, ApiError> {
     let service = app.admin();
     let view = service.view().ok_or_else(not_initialised)?;
     let nodes = service.hot_keys(true, Instant::now() + TIMEOUT).await;

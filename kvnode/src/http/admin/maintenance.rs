@@ -11,7 +11,7 @@ use kvapi::{Outcome, Retry};
 use kvcore::{Level, Version};
 
 use crate::control::commands;
-use crate::frontend::rejection::{Refusal, of_request};
+use crate::frontend::rejection::{ApiError, of_request};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 
@@ -29,7 +29,7 @@ pub async fn maintain(
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
     Json(MaintenanceRequest { node, on }): Json<MaintenanceRequest>,
-) -> Result<Json<MaintenanceAnswer>, Refusal> {
+) -> Result<Json<MaintenanceAnswer>, ApiError> {
     let leaders = commands::set_maintenance(app.admin(), &node, on, deadline).await;
     Ok(Json(MaintenanceAnswer { leaders: leaders.map_err(|error| app.refused(error))? }))
 }
@@ -49,7 +49,7 @@ pub async fn set_read_only(
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
     Json(ReadOnlyRequest { on, for_ms }): Json<ReadOnlyRequest>,
-) -> Result<Json<ReadOnlyAnswer>, Refusal> {
+) -> Result<Json<ReadOnlyAnswer>, ApiError> {
     app.require_level(Level::BACKUPS_AND_MIRRORS, "making a cluster read-only")?;
     let millis = if on { for_ms.unwrap_or(u64::MAX) } else { 0 };
     let set = app.admin().set_read_only(millis, deadline).await;
@@ -58,7 +58,7 @@ pub async fn set_read_only(
         problem.detail.push_str(
             "; the change may have been applied to other partitions: retry it or revert it",
         );
-        Refusal::from(problem.with_outcome(Outcome::Unknown, Retry::Safe))
+        ApiError::from(problem.with_outcome(Outcome::Unknown, Retry::Safe))
     })?;
     Ok(Json(ReadOnlyAnswer { versions: versions.into_iter().map(Version::get).collect() }))
 }
@@ -75,7 +75,7 @@ pub async fn finish_upgrade(
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
     Json(FinishUpgradeRequest {}): Json<FinishUpgradeRequest>,
-) -> Result<Json<FinishUpgradeAnswer>, Refusal> {
+) -> Result<Json<FinishUpgradeAnswer>, ApiError> {
     let raised = commands::finish_upgrade(app.admin(), deadline).await;
     let (before, now) = raised.map_err(|error| app.refused(error))?;
     Ok(Json(FinishUpgradeAnswer { before: before.get(), feature_level: now.get() }))

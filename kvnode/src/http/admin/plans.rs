@@ -20,7 +20,7 @@ use utoipa::IntoParams;
 
 use crate::control::commands;
 use crate::control::commands::CommandError;
-use crate::frontend::rejection::{Refusal, refuse};
+use crate::frontend::rejection::{ApiError, refuse};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, EmptyJson, Json, NoParams, Params};
 use crate::http::server::problem::of_order;
@@ -35,11 +35,11 @@ const COPY_BYTES_PER_SECOND_MIN: u64 = 1 << 10;
 /// The rate that replaces a lower one.
 const COPY_BYTES_PER_SECOND_RAISED: u64 = 1 << 20;
 
-type Reply<T> = Result<Json<T>, Refusal>;
+type Reply<T> = Result<Json<T>, ApiError>;
 
 impl App {
     /// Why an order was refused, with nodes by their names.
-    pub(crate) fn refused(&self, error: impl Into<CommandError>) -> Refusal {
+    pub(crate) fn refused(&self, error: impl Into<CommandError>) -> ApiError {
         of_order(&error.into(), self.service().view().as_deref())
     }
 }
@@ -331,7 +331,7 @@ fn usable_rate(rate: u64) -> u64 {
 }
 
 /// Rejects an election timeout that nodes would not use.
-pub(super) fn check_election_timeout(millis: Option<u64>) -> Result<(), Refusal> {
+pub(super) fn check_election_timeout(millis: Option<u64>) -> Result<(), ApiError> {
     let (min, max) = (ELECTION_TIMEOUT.as_millis(), ELECTION_TIMEOUT_MAX.as_millis());
     match millis.filter(|millis| !(min..=max).contains(&u128::from(*millis))) {
         Some(millis) => Err(refuse(

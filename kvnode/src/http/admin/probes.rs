@@ -13,7 +13,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::frontend::auth::{Caller, Need};
-use crate::frontend::rejection::{Refusal, not_initialised};
+use crate::frontend::rejection::{ApiError, not_initialised};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Json, NoParams, Params};
 use crate::observability::metrics::gauge;
@@ -34,7 +34,7 @@ pub async fn ready(
     State(app): State<Arc<App>>,
     caller: Caller,
     _: Params<NoParams>,
-) -> Result<&'static str, Refusal> {
+) -> Result<&'static str, ApiError> {
     if *app.stopping().borrow() {
         return Err(Problem::new(ProblemCode::ShuttingDown, "the node is shutting down").into());
     }

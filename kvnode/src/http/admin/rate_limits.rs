@@ -9,7 +9,7 @@ use kvcore::cluster::{self, ClusterCommand, ClusterState};
 
 use crate::control::commands;
 use crate::frontend::auth::{Caller, Need};
-use crate::frontend::rejection::{Refusal, refuse};
+use crate::frontend::rejection::{ApiError, refuse};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 use crate::http::server::values::{bytes_of, text_or_base64};
@@ -24,7 +24,7 @@ pub async fn rate_limits(
     State(app): State<Arc<App>>,
     caller: Caller,
     _: Params<NoParams>,
-) -> Result<Json<RateLimits>, Refusal> {
+) -> Result<Json<RateLimits>, ApiError> {
     let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
     Ok(Json(described(&view.state, &caller)))
 }
@@ -42,7 +42,7 @@ pub async fn set_rate_limit(
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
     Json(request): Json<RateLimit>,
-) -> Result<Json<RateLimits>, Refusal> {
+) -> Result<Json<RateLimits>, ApiError> {
     let refused = |detail: String| refuse(ProblemCode::MalformedRequest, detail);
     let RateLimit { prefix, prefix_b64, reads, writes } = request;
     let prefix = bytes_of(prefix, prefix_b64, "prefix").map_err(refused)?;

@@ -10,7 +10,7 @@ use kvapi::recovery::{
 use kvcore::decisions::recovery::Findings;
 
 use crate::control::recovery;
-use crate::frontend::rejection::Refusal;
+use crate::frontend::rejection::ApiError;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 use crate::status::plans::name_of;
@@ -27,7 +27,7 @@ pub async fn preview(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
-) -> Result<Json<RecoveryPreview>, Refusal> {
+) -> Result<Json<RecoveryPreview>, ApiError> {
     let (view, found) =
         recovery::find(app.admin(), deadline).await.map_err(|error| app.refused(error))?;
     Ok(Json(describe(&view, &found)))
@@ -45,7 +45,7 @@ pub async fn recover(
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
     Json(RestartingRecoveryRequest { gone, restart_empty }): Json<RestartingRecoveryRequest>,
-) -> Result<Json<RecoveryAnswer>, Refusal> {
+) -> Result<Json<RecoveryAnswer>, ApiError> {
     let restart_empty = restart_empty.into_iter().collect();
     let done = recovery::recover(app.admin(), &gone, &restart_empty, deadline).await;
     let (view, done) = done.map_err(|error| app.refused(error))?;

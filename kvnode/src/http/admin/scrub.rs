@@ -9,7 +9,7 @@ use kvapi::scrub::{
 };
 
 use crate::control::scrub;
-use crate::frontend::rejection::Refusal;
+use crate::frontend::rejection::ApiError;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 
@@ -22,7 +22,7 @@ use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 pub async fn scrub_status(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
-) -> Result<Json<ScrubStatus>, Refusal> {
+) -> Result<Json<ScrubStatus>, ApiError> {
     scrub::status(app.admin()).await.map(Json).map_err(|error| app.refused(error))
 }
 
@@ -38,7 +38,7 @@ pub async fn start_scrub(
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
     Json(ScrubRequest {}): Json<ScrubRequest>,
-) -> Result<Json<ScrubStatus>, Refusal> {
+) -> Result<Json<ScrubStatus>, ApiError> {
     scrub::start(app.admin(), deadline).await.map(Json).map_err(|error| app.refused(error))
 }
 
@@ -54,7 +54,7 @@ pub async fn repair_copies(
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
     Json(RepairCopiesRequest { nodes }): Json<RepairCopiesRequest>,
-) -> Result<Json<RepairCopiesAnswer>, Refusal> {
+) -> Result<Json<RepairCopiesAnswer>, ApiError> {
     let partitions = scrub::repair(app.admin(), &nodes, deadline).await;
     Ok(Json(RepairCopiesAnswer { partitions: partitions.map_err(|error| app.refused(error))? }))
 }

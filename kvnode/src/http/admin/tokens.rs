@@ -12,7 +12,7 @@ use kvapi::token::{
 use kvcore::cluster::{AccessToken, AccessTokenId, ClusterCommand, ClusterState, Scopes};
 
 use crate::control::commands;
-use crate::frontend::rejection::{Refusal, refuse};
+use crate::frontend::rejection::{ApiError, refuse};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 
@@ -25,7 +25,7 @@ use crate::http::server::extract::{Deadline, Json, NoParams, Params};
 pub async fn tokens(
     State(app): State<Arc<App>>,
     _: Params<NoParams>,
-) -> Result<Json<Tokens>, Refusal> {
+) -> Result<Json<Tokens>, ApiError> {
     let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
     Ok(Json(described(&view.state)))
 }
@@ -42,7 +42,7 @@ pub async fn create(
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
     Json(request): Json<CreateToken>,
-) -> Result<Json<CreatedToken>, Refusal> {
+) -> Result<Json<CreatedToken>, ApiError> {
     let refused = |detail: String| refuse(ProblemCode::MalformedRequest, detail);
     let scopes = scopes_of(&request.scopes).map_err(refused)?;
     let is_name = |name: &str| {
@@ -69,7 +69,7 @@ pub async fn create(
 }
 
 /// Removes expired tokens that are in the way of a new one: that with its name, and where there are too many, some more.
-async fn make_room(app: &App, name: &str, now_ms: u64, deadline: Instant) -> Result<(), Refusal> {
+async fn make_room(app: &App, name: &str, now_ms: u64, deadline: Instant) -> Result<(), ApiError> {
     /// Each is a write: the next new token removes the next ones.
     const AT_ONCE: usize = 10;
     let view = commands::newest_view(app.admin()).await.map_err(|error| app.refused(error))?;
@@ -98,7 +98,7 @@ pub async fn revoke(
     _: Params<NoParams>,
     Deadline(deadline): Deadline,
     Json(RevokeToken { name }): Json<RevokeToken>,
-) -> Result<Json<Tokens>, Refusal> {
+) -> Result<Json<Tokens>, ApiError> {
     let view = commands::current_view(app.admin()).await.map_err(|error| app.refused(error))?;
     let Some(id) = view.state.access_tokens.named(&name) else {
         return Err(refuse(ProblemCode::NoSuchToken, format!("no token is named {name:?}")));

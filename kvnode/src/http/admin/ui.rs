@@ -22,7 +22,7 @@ use webui::{Asset, Cluster, Located, Page, Question, SCRIPT, STYLE};
 use super::cluster::{status_of, view_and_reports};
 use crate::control::commands;
 use crate::frontend::auth::{Caller, Need};
-use crate::frontend::rejection::{Refusal, not_initialised, refuse};
+use crate::frontend::rejection::{ApiError, not_initialised, refuse};
 use crate::http::server::app::App;
 use crate::http::server::extract::Params;
 use crate::http::server::problem::RETRY_AFTER_SECONDS;
@@ -102,7 +102,7 @@ pub async fn page(
     State(app): State<Arc<App>>,
     caller: Caller,
     Params(asked): Params<Asked>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     Ok(answer(seen(&app, &caller, asked).await?.document()))
 }
 
@@ -111,7 +111,7 @@ pub async fn live(
     State(app): State<Arc<App>>,
     caller: Caller,
     Params(asked): Params<Asked>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     Ok(answer(seen(&app, &caller, asked).await?.content()))
 }
 
@@ -135,7 +135,7 @@ fn file(asset: &Asset, content_type: &'static str, version: Option<String>) -> R
     (headers, [(X_CONTENT_TYPE_OPTIONS, "nosniff")], asset.text).into_response()
 }
 
-async fn seen(app: &App, caller: &Caller, Asked { node, key }: Asked) -> Result<Page, Refusal> {
+async fn seen(app: &App, caller: &Caller, Asked { node, key }: Asked) -> Result<Page, ApiError> {
     let mut cluster = look(app).await?;
     // All visitors share the description, so names are hidden in a copy.
     if caller.require(Need::Read(b"")).is_err() {
@@ -160,7 +160,7 @@ async fn seen(app: &App, caller: &Caller, Asked { node, key }: Asked) -> Result<
 }
 
 /// The cluster as it is, or was a moment ago. Visitors who come together wait for one look.
-async fn look(app: &App) -> Result<Arc<Cluster>, Refusal> {
+async fn look(app: &App) -> Result<Arc<Cluster>, ApiError> {
     let mut last = app.last_look.0.lock().await;
     if let Some((at, cluster)) = &*last
         && at.elapsed() < LOOK_EVERY
@@ -172,7 +172,7 @@ async fn look(app: &App) -> Result<Arc<Cluster>, Refusal> {
     Ok(cluster)
 }
 
-async fn look_now(app: &App) -> Result<Cluster, Refusal> {
+async fn look_now(app: &App) -> Result<Cluster, ApiError> {
     let service = app.admin();
     let deadline = Instant::now() + REPORT_TIMEOUT;
     let (seen, hot_keys, traffic) = tokio::join!(
@@ -222,7 +222,7 @@ fn add_headers(headers: &mut HeaderMap) {
 
 /// Makes a page of a refusal.
 pub fn explained(mut answer: Response, path: &str) -> Response {
-    let Some(refusal) = answer.extensions_mut().remove::<Refusal>() else { return answer };
+    let Some(refusal) = answer.extensions_mut().remove::<ApiError>() else { return answer };
     let problem = refusal.into_problem();
     let status = StatusCode::from_u16(problem.status);
     let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);

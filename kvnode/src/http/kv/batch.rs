@@ -31,7 +31,7 @@ use super::read_turns::ReadTurns;
 use super::writes::{TtlWord, not_taken, once_of, problem_of, require_writes, ttl_of};
 use crate::frontend::auth::{Caller, Need};
 use crate::frontend::quotas::Share;
-use crate::frontend::rejection::{Refusal, of_request, refuse, too_many};
+use crate::frontend::rejection::{ApiError, of_request, refuse, too_many};
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, NoParams, Params, json_with_share};
@@ -50,9 +50,9 @@ pub struct Batch {
 }
 
 impl FromRequest<Arc<App>> for Batch {
-    type Rejection = Refusal;
+    type Rejection = ApiError;
 
-    async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, Refusal> {
+    async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, ApiError> {
         let headers = request.headers();
         if headers.contains_key(CONTENT_ENCODING) {
             let detail = "the body must be plain JSON, without `Content-Encoding`";
@@ -92,7 +92,7 @@ pub async fn batch(
     headers: HeaderMap,
     extensions: Extensions,
     Batch { request, once, mut body }: Batch,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     // The time for it runs from here, where it is complete.
     let Deadline(deadline) = Deadline::of(&headers, app.limits())?;
     super::claims::require(&app, &headers, deadline).await?;
@@ -450,7 +450,7 @@ fn failed(app: &App, error: RequestError, is_once: bool) -> Problem {
 }
 
 /// The results of all operations, or why there are none; and whether that was so the first time.
-type Together = (Result<Vec<OpResult>, Refusal>, bool);
+type Together = (Result<Vec<OpResult>, ApiError>, bool);
 
 /// Executes all operations or none.
 async fn together(
@@ -458,7 +458,7 @@ async fn together(
     mut writes: Vec<Write>,
     options: RequestOptions,
     share: &mut Share,
-) -> Result<Together, Refusal> {
+) -> Result<Together, ApiError> {
     require_writes(app, "an atomic batch")?;
     let Some(first) = writes.first_mut() else { return Ok((Ok(Vec::new()), false)) };
     // Older nodes would look for it elsewhere.
@@ -486,7 +486,7 @@ async fn together(
     let served = app.service().write(command, options).await;
     let served = served.map_err(|error| failed(app, error, is_once))?;
     let placed = |problem: Problem| {
-        Refusal::from(problem.with_partition(served.partition).with_epoch(served.epoch))
+        ApiError::from(problem.with_partition(served.partition).with_epoch(served.epoch))
     };
     match served.value {
         WriteOutcome::Settled { settled: Settled::All(results), is_repeat } => {

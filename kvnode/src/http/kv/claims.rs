@@ -6,12 +6,12 @@ use http::HeaderMap;
 use kvapi::ProblemCode;
 use kvapi::claim::{Claim, KV_CLAIM};
 
-use crate::frontend::rejection::{Refusal, of_request, refuse};
+use crate::frontend::rejection::{ApiError, of_request, refuse};
 use crate::http::server::app::App;
 use crate::router::{Consistency, RequestOptions};
 
 /// Refuses a write whose claim does not hold. To be called once its body is there, with the deadline of the write.
-pub async fn require(app: &App, headers: &HeaderMap, deadline: Instant) -> Result<(), Refusal> {
+pub async fn require(app: &App, headers: &HeaderMap, deadline: Instant) -> Result<(), ApiError> {
     let Some(header) = headers.get(KV_CLAIM) else { return Ok(()) };
     let malformed =
         || refuse(ProblemCode::MalformedRequest, "invalid `KV-Claim` header: expected `KEY RUN`");

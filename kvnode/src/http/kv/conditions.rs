@@ -7,7 +7,7 @@ use kvapi::{KnownVersions, Precondition, ProblemCode};
 use kvcore::Version;
 use kvcore::partition::{Command, Condition, Write};
 
-use crate::frontend::rejection::{Refusal, refuse};
+use crate::frontend::rejection::{ApiError, refuse};
 use crate::http::server::problem::of_condition;
 
 /// A write may be proposed once for each listed version.
@@ -23,7 +23,7 @@ pub struct ReadConditions {
 }
 
 impl ReadConditions {
-    pub fn of(headers: &HeaderMap) -> Result<Self, Refusal> {
+    pub fn of(headers: &HeaderMap) -> Result<Self, ApiError> {
         let required = headers.contains_key(IF_MATCH).then(|| required(headers)).transpose()?;
         let known = KnownVersions::listed_in(headers, &IF_NONE_MATCH).map_err(of_condition)?;
         Ok(Self { required, known })
@@ -47,7 +47,7 @@ impl WriteConditions {
     pub fn of(
         headers: &HeaderMap,
         parse: fn(&HeaderMap) -> Result<Precondition, ConditionError>,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, ApiError> {
         let only = |first| Ok(Self { first, others: Vec::new() });
         match parse(headers) {
             Ok(Precondition::None) => return only(Condition::Always),
@@ -106,6 +106,6 @@ impl WriteConditions {
     }
 }
 
-fn required(headers: &HeaderMap) -> Result<KnownVersions, Refusal> {
+fn required(headers: &HeaderMap) -> Result<KnownVersions, ApiError> {
     KnownVersions::listed_in(headers, &IF_MATCH).map_err(of_condition)
 }

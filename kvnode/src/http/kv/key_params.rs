@@ -9,7 +9,7 @@ use kvcore::partition::Limits;
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 
-use crate::frontend::rejection::{Refusal, refuse};
+use crate::frontend::rejection::{ApiError, refuse};
 use crate::http::server::app::App;
 use crate::http::server::extract::Deadline;
 use crate::router::RequestOptions;
@@ -99,7 +99,7 @@ pub struct WriteHeaders {
     window: Option<u64>,
 }
 
-pub fn options(app: &App, head: &Parts) -> Result<RequestOptions, Refusal> {
+pub fn options(app: &App, head: &Parts) -> Result<RequestOptions, ApiError> {
     Ok(RequestOptions {
         direct: match route_of(app, &head.headers)? {
             RouteMode::Direct => true,
@@ -110,7 +110,7 @@ pub fn options(app: &App, head: &Parts) -> Result<RequestOptions, Refusal> {
 }
 
 /// How the request wants to be routed. Its epoch is only a hint, but no reason to take nonsense.
-fn route_of(app: &App, headers: &HeaderMap) -> Result<RouteMode, Refusal> {
+fn route_of(app: &App, headers: &HeaderMap) -> Result<RouteMode, ApiError> {
     if let Some(epoch) = headers.get(KV_RING_EPOCH) {
         let epoch = epoch.to_str().ok().and_then(|text| text.parse::<u64>().ok());
         if epoch.ok_or_else(|| bad_header(&KV_RING_EPOCH))? < app.service().epoch().get() {
@@ -124,7 +124,7 @@ fn route_of(app: &App, headers: &HeaderMap) -> Result<RouteMode, Refusal> {
 }
 
 /// What these headers say of a body would be lost, and the value come back as something else.
-pub fn refuse_encoded_values(headers: &HeaderMap) -> Result<(), Refusal> {
+pub fn refuse_encoded_values(headers: &HeaderMap) -> Result<(), ApiError> {
     for name in [CONTENT_ENCODING, CONTENT_RANGE] {
         if headers.contains_key(&name) {
             let detail = format!(
@@ -137,7 +137,7 @@ pub fn refuse_encoded_values(headers: &HeaderMap) -> Result<(), Refusal> {
 }
 
 /// The type to store; none for the default, which needs no room on disk.
-pub fn content_type_of(headers: &HeaderMap) -> Result<Option<String>, Refusal> {
+pub fn content_type_of(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
     let mut values = headers.get_all(CONTENT_TYPE).iter();
     let Some(value) = values.next() else {
         return Ok(None);
@@ -155,6 +155,6 @@ pub fn content_type_of(headers: &HeaderMap) -> Result<Option<String>, Refusal> {
     Ok((!is_default).then(|| text.to_owned()))
 }
 
-fn bad_header(name: &HeaderName) -> Refusal {
+fn bad_header(name: &HeaderName) -> ApiError {
     refuse(ProblemCode::MalformedRequest, format!("invalid `{name}` header"))
 }

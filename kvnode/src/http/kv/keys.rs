@@ -30,7 +30,7 @@ use super::key_params::{
 };
 use super::writes::{TtlWord, not_taken, once_of, problem_of, require_writes, ttl_of};
 use crate::frontend::auth::{Caller, Need};
-use crate::frontend::rejection::{Refusal, of_body, of_request, refuse, too_many};
+use crate::frontend::rejection::{ApiError, of_body, of_request, refuse, too_many};
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
 use crate::http::server::body::{RequestBody, WholeBody, read};
@@ -104,7 +104,7 @@ pub async fn answer(
         (status = 304, description = "The version matches `If-None-Match`"),
     )
 )]
-async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal> {
+async fn get(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> {
     let consistency = match head.uri.query() {
         None => Consistency::default(),
         Some(_) => parameters::<ReadParams>(&head.uri)?.consistency.unwrap_or_default(),
@@ -170,7 +170,7 @@ async fn put(
     body: &mut RequestBody,
     key: Bytes,
     complete_at: &mut Option<Instant>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let lifetime = match head.uri.query() {
         None => Lifetime::Unlimited,
         Some(_) => lifetime(parameters::<WriteParams>(&head.uri)?.ttl.as_deref(), TtlWord::Keep)?,
@@ -214,7 +214,7 @@ async fn put(
     ),
     responses((status = 204, description = "The key was deleted or did not exist"))
 )]
-async fn delete(app: &App, head: &Parts, key: Bytes) -> Result<Response, Refusal> {
+async fn delete(app: &App, head: &Parts, key: Bytes) -> Result<Response, ApiError> {
     parameters::<NoParams>(&head.uri)?;
     let once = once_of(app, &head.headers)?;
     let conditions = WriteConditions::of(&head.headers, Precondition::for_delete)?;
@@ -254,7 +254,7 @@ async fn change(
     body: &mut RequestBody,
     key: Bytes,
     complete_at: &mut Option<Instant>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let ChangeParams { op, by, ttl } = parameters::<ChangeParams>(&head.uri)?;
     let foreign = |name: &str| {
         let detail = format!("the parameter `{name}` does not apply to this `op`");
@@ -308,13 +308,13 @@ async fn change(
 }
 
 /// Reads a body that is a value.
-async fn value_of(app: &App, head: &Parts, body: &mut RequestBody) -> Result<WholeBody, Refusal> {
+async fn value_of(app: &App, head: &Parts, body: &mut RequestBody) -> Result<WholeBody, ApiError> {
     let limits = app.limits();
     let quota = &app.quotas_of(&head.extensions).bodies;
     read(body, head.version, limits.value_bytes_max, quota, limits).await.map_err(of_body)
 }
 
-fn lifetime(ttl: Option<&str>, word: TtlWord) -> Result<Lifetime, Refusal> {
+fn lifetime(ttl: Option<&str>, word: TtlWord) -> Result<Lifetime, ApiError> {
     let refused = |detail| refuse(ProblemCode::MalformedRequest, detail);
     ttl.map_or(Ok(Lifetime::Unlimited), |text| ttl_of(text, word).map_err(refused))
 }
@@ -325,7 +325,7 @@ async fn write(
     head: &Parts,
     mut command: Command,
     conditions: &WriteConditions,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     app.require_level(command.since(), "this write")?;
     let is_once = matches!(&command, Command::Write(write) if write.once.is_some());
     let options = options(app, head)?;
@@ -406,7 +406,8 @@ fn version_found(outcome: &WriteOutcome) -> Option<Version> {
 }
 
 fn placed(problem: Problem, origin: &Served<()>) -> Response {
-    Refusal::from(problem.with_partition(origin.partition).with_epoch(origin.epoch)).into_response()
+    ApiError::from(problem.with_partition(origin.partition).with_epoch(origin.epoch))
+        .into_response()
 }
 
 /// The answer to a read that found a value.
@@ -415,7 +416,7 @@ fn found(
     head: &Parts,
     record: Record,
     memory: ResponseMemory<'_>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let content_type = match record.content_type.map(HeaderValue::try_from) {
         Some(Ok(content_type)) => content_type,
         // A stored type was a header value once; this is for one that no longer is.
@@ -447,7 +448,7 @@ fn empty(status: StatusCode) -> Response {
     answer
 }
 
-fn nonsense(outcome: &WriteOutcome) -> Refusal {
+fn nonsense(outcome: &WriteOutcome) -> ApiError {
     tracing::error!(
         ?outcome,
         "internal error: a write returned the result of another command type"
@@ -455,12 +456,12 @@ fn nonsense(outcome: &WriteOutcome) -> Refusal {
     refuse(ProblemCode::Internal, "internal error: the write returned an unexpected result")
 }
 
-fn failed(app: &App, error: RequestError) -> Refusal {
+fn failed(app: &App, error: RequestError) -> ApiError {
     of_request(error, app.service().view().as_deref())
 }
 
 /// A refusal as an answer. What is known of the key's place is said here as well.
-fn refused(app: &App, refusal: Refusal, key: Option<&Bytes>) -> Response {
+fn refused(app: &App, refusal: ApiError, key: Option<&Bytes>) -> Response {
     let mut problem = refusal.into_problem();
     if problem.partition.is_none()
         && let Some(key) = key
@@ -469,7 +470,7 @@ fn refused(app: &App, refusal: Refusal, key: Option<&Bytes>) -> Response {
         problem.partition = Some(view.ring.partition_of(key));
     }
     let partition = problem.partition;
-    let mut answer = Refusal::from(problem).into_response();
+    let mut answer = ApiError::from(problem).into_response();
     let headers = answer.headers_mut();
     headers.insert(KV_SERVED_BY, app.name_value().clone());
     if let Some(partition) = partition {

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use utoipa::IntoParams;
 
 use crate::frontend::limits::POLL_WAIT_MAX;
-use crate::frontend::rejection::{Refusal, not_initialised, refuse};
+use crate::frontend::rejection::{ApiError, not_initialised, refuse};
 use crate::http::server::app::App;
 use crate::http::server::extract::{Json, NoParams, Params, duration, parameters};
 use crate::http::server::problem::{method_not_allowed, of_condition, of_key};
@@ -96,7 +96,7 @@ pub async fn ring(
     headers: HeaderMap,
     extensions: Extensions,
     Params(params): Params<RingParams>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let malformed = |detail: &str| Err(refuse(ProblemCode::MalformedRequest, detail));
     let service = app.service();
     let view = match params {
@@ -134,7 +134,7 @@ pub async fn ring(
 }
 
 /// The ring in force, or one that a plan still keeps for a way back. The directory is the one of now.
-fn kept(app: &App, headers: &HeaderMap, epoch: Epoch) -> Result<Response, Refusal> {
+fn kept(app: &App, headers: &HeaderMap, epoch: Epoch) -> Result<Response, ApiError> {
     let view = app.service().view().ok_or_else(not_initialised)?;
     let Some(ring) = status::kept_ring(&view.state, epoch) else {
         let detail = format!("the ring of epoch {epoch} is not in the ring history");
@@ -167,7 +167,7 @@ fn ring_answer(epoch: Epoch, content_type: &'static str, body: Bytes) -> Respons
     params(("key" = String, Path, description = "The key", min_length = 1, max_length = 4096)),
     responses((status = 200, description = "The key's partition and replicas", body = LocateAnswer))
 )]
-pub fn locate(app: &App, head: &Parts, path: KeyPath<'_>) -> Result<Response, Refusal> {
+pub fn locate(app: &App, head: &Parts, path: KeyPath<'_>) -> Result<Response, ApiError> {
     if !matches!(head.method, Method::GET | Method::HEAD) {
         let mut answer = method_not_allowed().into_response();
         answer.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
@@ -190,7 +190,7 @@ async fn newer_than(
     extensions: &Extensions,
     after: Epoch,
     wait: Duration,
-) -> Result<Option<Arc<View>>, Refusal> {
+) -> Result<Option<Arc<View>>, ApiError> {
     let view = app.service().view();
     if let Some(view) = view.filter(|view| view.epoch() > after) {
         return Ok(Some(view));

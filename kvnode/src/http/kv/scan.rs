@@ -20,7 +20,7 @@ use utoipa::IntoParams;
 
 use super::key_params::TimeoutHeader;
 use crate::frontend::auth::{Caller, Need};
-use crate::frontend::rejection::{Refusal, of_request, refuse, too_many};
+use crate::frontend::rejection::{ApiError, of_request, refuse, too_many};
 use crate::frontend::response_memory::ResponseMemory;
 use crate::http::server::app::App;
 use crate::http::server::extract::{Deadline, Params};
@@ -89,7 +89,7 @@ pub async fn scan(
     caller: Caller,
     extensions: Extensions,
     Params(params): Params<ScanParams>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     app.require_level(Level::SCANS, "listing keys")?;
     let keys_max = params.limit.unwrap_or(PAGE_KEYS_DEFAULT);
     if !(1..=PAGE_KEYS_MAX).contains(&keys_max) {
@@ -143,7 +143,7 @@ fn page(listed: KeyPage, keys_only: bool) -> ScanPage {
     ScanPage { items: listed.records.into_iter().map(item).collect(), next, next_b64 }
 }
 
-fn partitions_of(list: &str) -> Result<BTreeSet<PartitionId>, Refusal> {
+fn partitions_of(list: &str) -> Result<BTreeSet<PartitionId>, ApiError> {
     let partitions = list.split(',').map(|number| number.parse().map(PartitionId::new));
     let detail = "`skip_partitions` must be partition numbers, separated by commas";
     partitions.collect::<Result<_, _>>().map_err(|_| refuse(ProblemCode::MalformedRequest, detail))
@@ -165,7 +165,7 @@ pub fn key_of(
     text: Option<String>,
     base64: Option<String>,
     name: &str,
-) -> Result<Option<Bytes>, Refusal> {
+) -> Result<Option<Bytes>, ApiError> {
     let bytes_max = Limits::KEY_BYTES_MAX;
     let checked = match bytes_of(text, base64, name) {
         Ok(Some(key)) if key.len() > bytes_max => {

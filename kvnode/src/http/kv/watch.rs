@@ -29,7 +29,7 @@ use utoipa::{IntoParams, ToSchema};
 use super::scan::key_of;
 use crate::frontend::auth::{Caller, Need};
 use crate::frontend::quotas::Share;
-use crate::frontend::rejection::{Refusal, of_body, of_request, refuse};
+use crate::frontend::rejection::{ApiError, of_body, of_request, refuse};
 use crate::http::server::app::App;
 use crate::http::server::body::read;
 use crate::http::server::extract::{Deadline, Params};
@@ -116,7 +116,7 @@ pub async fn watch(
     caller: Caller,
     extensions: Extensions,
     Params(params): Params<WatchParams>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     // Browsers that connect again repeat the path that they were given first.
     let in_header = headers.get(LAST_EVENT_ID).and_then(|token| token.to_str().ok());
     let token = in_header.map(str::to_owned).or_else(|| params.from.clone());
@@ -140,7 +140,7 @@ pub async fn watch_from(
     caller: Caller,
     Params(params): Params<WatchParams>,
     request: Request,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let (Parts { version, headers, extensions, .. }, mut body) = request.into_parts();
     if params.from.is_some() {
         let detail = "`POST` takes the resume token in the body: omit `from`, or use `GET`";
@@ -165,7 +165,7 @@ fn interest_of(
     params: &WatchParams,
     headers: &HeaderMap,
     caller: &Caller,
-) -> Result<Interest, Refusal> {
+) -> Result<Interest, ApiError> {
     let prefix = key_of(params.prefix.clone(), params.prefix_b64.clone(), "prefix")?;
     let prefix = prefix.unwrap_or_default();
     caller.require(Need::Read(&prefix))?;
@@ -174,7 +174,7 @@ fn interest_of(
     Ok(Interest { prefix, all: params.all, needs_full_resume: false, progress_interval })
 }
 
-fn progress_interval(value: &HeaderValue) -> Result<Duration, Refusal> {
+fn progress_interval(value: &HeaderValue) -> Result<Duration, ApiError> {
     let interval =
         value.to_str().ok().and_then(|text| text.parse().ok()).map(Duration::from_millis);
     interval.filter(|interval| PROGRESS_INTERVALS.contains(interval)).ok_or_else(|| {
@@ -185,7 +185,7 @@ fn progress_interval(value: &HeaderValue) -> Result<Duration, Refusal> {
     })
 }
 
-fn accepts_partial_resume(headers: &HeaderMap) -> Result<bool, Refusal> {
+fn accepts_partial_resume(headers: &HeaderMap) -> Result<bool, ApiError> {
     let Some(value) = headers.get(KV_PARTIAL_RESUME) else { return Ok(false) };
     let detail = "`KV-Partial-Resume` must be `true` or `false`";
     let parsed = value.to_str().ok().and_then(|text| text.parse().ok());
@@ -211,7 +211,7 @@ async fn begin(
     caller: Caller,
     Wanted { interest, token, values }: Wanted,
     extensions: &Extensions,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let needed = if interest.all { Level::TOUCH_EVENTS } else { Level::WATCHES_AND_TOKENS };
     app.require_level(needed, "watching for changes")?;
     let from = token.map(|token| Position::decode(&token).ok_or_else(no_token)).transpose()?;
@@ -260,14 +260,14 @@ async fn begin(
     Ok((headers, unchecked, interval, Body::from_stream(events)).into_response())
 }
 
-fn no_token() -> Refusal {
+fn no_token() -> ApiError {
     refuse(
         ProblemCode::MalformedRequest,
         "invalid resume token: `from` must be the token of a `progress` event",
     )
 }
 
-fn refusal(app: &App, error: WatchError) -> Refusal {
+fn refusal(app: &App, error: WatchError) -> ApiError {
     match error {
         WatchError::Request(error) => of_request(error, app.service().view().as_deref()),
         WatchError::CutOff { partition } => {

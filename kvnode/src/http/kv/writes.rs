@@ -9,19 +9,19 @@ use kvapi::{ProblemCode, Ttl};
 use kvcore::Level;
 use kvcore::partition::{Lifetime, Once, OnceRefusal, WriteResult};
 
-use crate::frontend::rejection::{Refusal, refuse};
+use crate::frontend::rejection::{ApiError, refuse};
 use crate::http::server::app::App;
 
 /// Seconds for which a write is remembered unless its sender says otherwise.
 const WINDOW_SECONDS: u64 = 600;
 
 /// Refuses what older nodes of this cluster could not read.
-pub fn require_writes(app: &App, what: &str) -> Result<(), Refusal> {
+pub fn require_writes(app: &App, what: &str) -> Result<(), ApiError> {
     app.require_level(Level::TTL_AND_BATCHES, what)
 }
 
 /// What makes a write recognisable, if its sender wants that.
-pub fn once_of(app: &App, headers: &HeaderMap) -> Result<Option<Once>, Refusal> {
+pub fn once_of(app: &App, headers: &HeaderMap) -> Result<Option<Once>, ApiError> {
     let Some(name) = text_of(headers, &IDEMPOTENCY_KEY)? else {
         return match headers.contains_key(KV_IDEMPOTENCY_WINDOW) {
             true => {
@@ -61,7 +61,7 @@ pub fn once_of(app: &App, headers: &HeaderMap) -> Result<Option<Once>, Refusal> 
     Ok(Some(if is_upgraded { once.in_any_spelling() } else { once }))
 }
 
-fn text_of<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, Refusal> {
+fn text_of<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, ApiError> {
     let mut values = headers.get_all(name).iter();
     let Some(value) = values.next() else { return Ok(None) };
     let text = value.to_str().ok().filter(|_| values.next().is_none());

@@ -15,7 +15,7 @@ use super::offload::Offload;
 use super::problem::{RETRY_AFTER_SECONDS, SEED_HINT};
 use super::slow::SlowRequests;
 use crate::frontend::quotas::Quotas;
-use crate::frontend::rejection::Refusal;
+use crate::frontend::rejection::ApiError;
 use crate::frontend::state::Frontend;
 use crate::http::admin::ui;
 use crate::http::kv::ring::RenderedRing;
@@ -97,7 +97,7 @@ impl App {
 
     /// Writes a problem into its answer, with the epoch in force here unless it names another. Headers that
     /// the answer has already stay.
-    pub fn write_problem(&self, refusal: Refusal, answer: &mut Response) {
+    pub fn write_problem(&self, refusal: ApiError, answer: &mut Response) {
         let mut problem = refusal.into_problem();
         if problem.epoch == Epoch::ZERO {
             problem.epoch = self.service().epoch();

@@ -16,7 +16,7 @@ use serde::Serialize;
 use tokio::sync::Mutex;
 
 use crate::frontend::auth::Caller;
-use crate::frontend::rejection::{Refusal, refuse};
+use crate::frontend::rejection::{ApiError, refuse};
 use crate::observability::log_once::LogOnce;
 use crate::runtime::clock;
 
@@ -93,7 +93,7 @@ impl AuditLog {
     ///
     /// # Errors
     /// A refusal of the call, if that fails.
-    pub async fn write(&self, call: &AuditedCall) -> Result<(), Refusal> {
+    pub async fn write(&self, call: &AuditedCall) -> Result<(), ApiError> {
         let mut line = serde_json::to_vec(call).expect("a call has only strings");
         line.push(b'\n');
         let file = Arc::clone(&self.file);

@@ -16,7 +16,7 @@ use kvapi::token::Token;
 
 use super::app::App;
 use crate::frontend::auth::{Caller, Need, unauthenticated};
-use crate::frontend::rejection::{Refusal, refuse};
+use crate::frontend::rejection::{ApiError, refuse};
 use crate::http::admin::ui;
 use crate::tls::Entrance;
 
@@ -42,7 +42,7 @@ impl Caller {
     ///
     /// # Errors
     /// A refusal, if a token is shown that is not valid.
-    pub async fn of(app: &App, entrance: Entrance, head: &Parts) -> Result<Self, Refusal> {
+    pub async fn of(app: &App, entrance: Entrance, head: &Parts) -> Result<Self, ApiError> {
         match entrance {
             Entrance::Open => Ok(Self::Anybody),
             Entrance::Operator => Ok(Self::Operator),
@@ -74,7 +74,7 @@ impl<S: Sync> FromRequestParts<S> for Caller {
 }
 
 /// What a request shows. Of two tokens, others on its way may have looked at the other one.
-fn one_of(headers: &HeaderMap) -> Result<Option<&HeaderValue>, Refusal> {
+fn one_of(headers: &HeaderMap) -> Result<Option<&HeaderValue>, ApiError> {
     let mut shown = headers.get_all(AUTHORIZATION).iter();
     let first = shown.next();
     match shown.next() {

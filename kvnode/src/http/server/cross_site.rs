@@ -11,10 +11,10 @@ use kvapi::ProblemCode;
 
 use super::app::App;
 use super::cors;
-use crate::frontend::rejection::{Refusal, refuse};
+use crate::frontend::rejection::{ApiError, refuse};
 
 /// Refuses a request that reached the node by a name that is not its own, or that comes from a page of another site.
-pub fn check(app: &App, head: &Parts) -> Result<(), Refusal> {
+pub fn check(app: &App, head: &Parts) -> Result<(), ApiError> {
     let authority = head.uri.authority().map(|authority| authority.as_str());
     let host = authority.or_else(|| text(head.headers.get(HOST)));
     // Browsers always send one.

@@ -30,7 +30,7 @@ use crate::frontend::auth::{Caller, Need};
 use crate::frontend::limits::HEADERS_MAX;
 use crate::frontend::quotas::{ConnectionQuotas, Share};
 use crate::frontend::reading::BodyError;
-use crate::frontend::rejection::{Refusal, of_body, refuse};
+use crate::frontend::rejection::{ApiError, of_body, refuse};
 use crate::http::admin::ui;
 use crate::http::kv::{keys, ring};
 use crate::observability::metrics::Operation;
@@ -103,7 +103,7 @@ impl HttpServer {
             let page = ui::is_page(head.uri.path()).then(|| head.uri.path().to_owned());
             // Boxed: the calls on keys would carry its room around.
             let answer = Box::pin(self.answer_other(head, body, caller, arrival.address)).await;
-            let answer = answer.unwrap_or_else(Refusal::into_response);
+            let answer = answer.unwrap_or_else(ApiError::into_response);
             let answer = match page {
                 Some(path) => ui::explained(answer, &path),
                 None => answer,
@@ -147,9 +147,9 @@ impl HttpServer {
         &self,
         mut head: Parts,
         body: RequestBody,
-        caller: Result<Caller, Refusal>,
+        caller: Result<Caller, ApiError>,
         address: Option<SocketAddr>,
-    ) -> Result<Response, Refusal> {
+    ) -> Result<Response, ApiError> {
         // Where there is no such call, there is nothing to protect but that.
         let need = need_of(&head.method, head.uri.path()).unwrap_or(Need::Token);
         let caller = match caller {
@@ -193,7 +193,7 @@ impl HttpServer {
             answer.headers_mut().insert(KV_CLUSTER, history.header());
         }
         if let Some((log, call)) = audit {
-            let refusal = answer.extensions().get::<Refusal>();
+            let refusal = answer.extensions().get::<ApiError>();
             let status = refusal.map_or(answer.status().as_u16(), |refusal| refusal.status);
             // It is done: that this line is missing shows that nobody knows how it ended.
             let _ = log.write(&call.answered(status)).await;
@@ -209,7 +209,7 @@ impl HttpServer {
         operation: Operation,
         started: Instant,
     ) -> Response {
-        if let Some(refusal) = answer.extensions_mut().remove::<Refusal>() {
+        if let Some(refusal) = answer.extensions_mut().remove::<ApiError>() {
             self.app.write_problem(refusal, &mut answer);
         }
         if !answer.headers().contains_key(KV_RING_EPOCH) {
@@ -225,7 +225,7 @@ impl HttpServer {
 }
 
 /// Takes a share of the memory for requests where one client may have hundreds under way: over HTTP/2.
-fn memory_for_headers(app: &App, head: &Parts) -> Result<Option<Share>, Refusal> {
+fn memory_for_headers(app: &App, head: &Parts) -> Result<Option<Share>, ApiError> {
     if head.headers.len() > HEADERS_MAX {
         let detail = format!("too many headers: the limit is {HEADERS_MAX}");
         return Err(refuse(ProblemCode::HeadersTooLarge, detail));

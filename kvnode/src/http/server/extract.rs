@@ -22,7 +22,7 @@ use super::app::App;
 use super::body::read;
 use crate::frontend::limits::{ClientLimits, JSON_BYTES_MAX};
 use crate::frontend::quotas::Share;
-use crate::frontend::rejection::{Refusal, of_body, refuse};
+use crate::frontend::rejection::{ApiError, of_body, refuse};
 use crate::runtime::clock::parse_duration;
 
 /// Time for an answer to reach its client.
@@ -38,15 +38,15 @@ pub struct Params<T>(pub T);
 pub struct NoParams {}
 
 impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Params<T> {
-    type Rejection = Refusal;
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Refusal> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
         parameters(&parts.uri).map(Self)
     }
 }
 
 /// Reads the query of a request.
-pub fn parameters<T: DeserializeOwned>(uri: &Uri) -> Result<T, Refusal> {
+pub fn parameters<T: DeserializeOwned>(uri: &Uri) -> Result<T, ApiError> {
     if !uri.query().is_none_or(is_encoded_text) {
         let detail = "query parameters must be percent-encoded UTF-8; use the `_b64` parameters \
             for binary data";
@@ -79,7 +79,7 @@ pub struct Deadline(pub Instant);
 
 impl Deadline {
     /// The deadline of a request with these headers.
-    pub fn of(headers: &HeaderMap, limits: &ClientLimits) -> Result<Self, Refusal> {
+    pub fn of(headers: &HeaderMap, limits: &ClientLimits) -> Result<Self, ApiError> {
         let patience = kvapi::headers::timeout(headers).map_err(|_| {
             let detail = format!("`{KV_TIMEOUT_MS}` must be a positive number of milliseconds");
             refuse(ProblemCode::MalformedRequest, detail)
@@ -92,9 +92,9 @@ impl Deadline {
 }
 
 impl FromRequestParts<Arc<App>> for Deadline {
-    type Rejection = Refusal;
+    type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, Refusal> {
+    async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<Self, ApiError> {
         Self::of(&parts.headers, app.limits())
     }
 }
@@ -104,9 +104,9 @@ impl FromRequestParts<Arc<App>> for Deadline {
 pub struct Json<T>(pub T);
 
 impl<T: DeserializeOwned + Send + 'static> FromRequest<Arc<App>> for Json<T> {
-    type Rejection = Refusal;
+    type Rejection = ApiError;
 
-    async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, Refusal> {
+    async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, ApiError> {
         json(request, app, JSON_BYTES_MAX).await.map(Self)
     }
 }
@@ -116,9 +116,9 @@ impl<T: DeserializeOwned + Send + 'static> FromRequest<Arc<App>> for Json<T> {
 pub struct EmptyJson;
 
 impl FromRequest<Arc<App>> for EmptyJson {
-    type Rejection = Refusal;
+    type Rejection = ApiError;
 
-    async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, Refusal> {
+    async fn from_request(request: Request, app: &Arc<App>) -> Result<Self, ApiError> {
         if is_json(request.headers()) && request.body().size_hint().exact() == Some(0) {
             return Ok(Self);
         }
@@ -131,7 +131,7 @@ pub async fn json<T: DeserializeOwned + Send + 'static>(
     request: Request,
     app: &App,
     bytes_max: usize,
-) -> Result<T, Refusal> {
+) -> Result<T, ApiError> {
     Ok(json_with_share(request, app, bytes_max).await?.0)
 }
 
@@ -140,7 +140,7 @@ pub async fn json_with_share<T: DeserializeOwned + Send + 'static>(
     request: Request,
     app: &App,
     bytes_max: usize,
-) -> Result<(T, Share), Refusal> {
+) -> Result<(T, Share), ApiError> {
     // Pages of other sites can send any other type without being asked who they are. So every `POST` of an operator takes
     // a document, if only an empty one.
     if !is_json(request.headers()) {
@@ -156,7 +156,7 @@ pub async fn json_with_share<T: DeserializeOwned + Send + 'static>(
     Ok((document, whole.share))
 }
 
-fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Refusal> {
+fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     // serde takes an array as well, for the fields in their order.
     let is_object = bytes.trim_ascii_start().starts_with(b"{");
     if !is_object {

@@ -7,7 +7,7 @@ use kvcore::ClusterId;
 use kvcore::cluster::ClusterState;
 
 use super::app::App;
-use crate::frontend::rejection::{Refusal, not_initialised, refuse};
+use crate::frontend::rejection::{ApiError, not_initialised, refuse};
 
 /// This node's cluster and history, if it has any.
 pub fn current(app: &App) -> Option<History> {
@@ -21,7 +21,7 @@ fn recoveries(state: &ClusterState) -> u64 {
 }
 
 /// Rejects a request that names another cluster or history.
-pub fn require(app: &App, headers: &HeaderMap) -> Result<(), Refusal> {
+pub fn require(app: &App, headers: &HeaderMap) -> Result<(), ApiError> {
     let Some(header) = headers.get(KV_CLUSTER) else { return Ok(()) };
     let malformed = "`KV-Cluster` must be a cluster ID, optionally followed by `.RECOVERIES`";
     let wanted =

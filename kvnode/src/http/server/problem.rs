@@ -9,7 +9,7 @@ use kvcore::decisions::bootstrap::InitError;
 use placement::PlanRefusal;
 
 use crate::control::commands::CommandError;
-use crate::frontend::rejection::{Refusal, chain, of_request, refuse};
+use crate::frontend::rejection::{ApiError, chain, of_request, refuse};
 use crate::rpc::error::RequestError;
 use crate::service::TransferError;
 use crate::status::advice::plan_step;
@@ -25,7 +25,7 @@ pub const RETRY_AFTER_SECONDS: u32 = 1;
 const PATH_SHOWN_MAX: usize = 128;
 
 /// As a response it only carries its problem: [`HttpServer`](super::dispatch::HttpServer) writes all of them out.
-impl IntoResponse for Refusal {
+impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let mut answer = Response::default();
         answer.extensions_mut().insert(self);
@@ -34,14 +34,14 @@ impl IntoResponse for Refusal {
 }
 
 /// For a path that the API does not have.
-pub async fn no_such_path(uri: Uri) -> Refusal {
+pub async fn no_such_path(uri: Uri) -> ApiError {
     let shown: String = uri.path().chars().take(PATH_SHOWN_MAX).collect();
     refuse(ProblemCode::NoSuchRoute, format!("unknown API path `{shown}`"))
 }
 
 /// For a method that a path does not have; `Allow` names those that it has.
 #[must_use]
-pub fn method_not_allowed() -> Refusal {
+pub fn method_not_allowed() -> ApiError {
     refuse(ProblemCode::MethodNotAllowed, "method not allowed for this path")
 }
 
@@ -50,10 +50,10 @@ pub const SEED_HINT: &str = "run `kvctl status` on the seed's node, and `kvctl r
 
 /// Maps the errors of founding a cluster.
 #[must_use]
-pub fn of_init(error: InitError) -> Refusal {
+pub fn of_init(error: InitError) -> ApiError {
     let detail = chain(&error);
     let problem = |code| Problem::new(code, detail);
-    Refusal::from(match error {
+    ApiError::from(match error {
         InitError::Unreachable { address: _, reason: _ } => problem(ProblemCode::NodeUnreachable),
         InitError::SameNode { first: _, second: _ } | InitError::Impossible(_) => {
             problem(ProblemCode::MalformedRequest)
@@ -85,10 +85,10 @@ pub fn of_init(error: InitError) -> Refusal {
 
 /// Maps the errors of moving a leadership.
 #[must_use]
-pub fn of_transfer(error: TransferError, view: Option<&View>) -> Refusal {
+pub fn of_transfer(error: TransferError, view: Option<&View>) -> ApiError {
     let detail = error.to_string();
     let problem = |code| Problem::new(code, detail);
-    Refusal::from(match error {
+    ApiError::from(match error {
         TransferError::NoSuchNode { name: _ } => {
             problem(ProblemCode::NoSuchNode).with_hint("kvctl node ls")
         }
@@ -108,13 +108,13 @@ pub fn of_transfer(error: TransferError, view: Option<&View>) -> Refusal {
 
 /// Maps the errors of operators' orders. The view puts names to the nodes.
 #[must_use]
-pub fn of_order(error: &CommandError, view: Option<&View>) -> Refusal {
+pub fn of_order(error: &CommandError, view: Option<&View>) -> ApiError {
     let detail = view.map_or_else(|| error.to_string(), |view| with_names(error, view));
     let problem = |code| Problem::new(code, detail.clone());
     let broken = |rule: &str| {
         Problem::new(ProblemCode::PlanRefused, format!("{rule}: {detail}")).with_rule(rule)
     };
-    Refusal::from(match error {
+    ApiError::from(match error {
         CommandError::Request(error) => return of_request(error.clone(), view),
         CommandError::Cluster(refusal) => return of_cluster(refusal, &detail, view),
         CommandError::Draft(refusal) => {
@@ -181,12 +181,12 @@ pub fn of_order(error: &CommandError, view: Option<&View>) -> Refusal {
 }
 
 /// Maps the refusals of group 0.
-fn of_cluster(refusal: &ClusterRefusal, detail: &str, view: Option<&View>) -> Refusal {
+fn of_cluster(refusal: &ClusterRefusal, detail: &str, view: Option<&View>) -> ApiError {
     let problem = |code| Problem::new(code, detail);
     let broken = |rule: &str| {
         Problem::new(ProblemCode::PlanRefused, format!("{rule}: {detail}")).with_rule(rule)
     };
-    Refusal::from(match refusal {
+    ApiError::from(match refusal {
         ClusterRefusal::NotDown { node } => {
             let member = view.filter(|view| view.state.ring.topology().get(*node).is_some());
             let hint = |view: &View| match name_of(view, *node) {
@@ -252,7 +252,7 @@ fn of_cluster(refusal: &ClusterRefusal, detail: &str, view: Option<&View>) -> Re
 
 /// Maps the errors of key paths.
 #[must_use]
-pub fn of_key(error: KeyPathError) -> Refusal {
+pub fn of_key(error: KeyPathError) -> ApiError {
     let code = match error {
         KeyPathError::Empty => ProblemCode::EmptyKey,
         KeyPathError::TooLong { bytes: _ } => ProblemCode::KeyTooLong,
@@ -263,6 +263,6 @@ pub fn of_key(error: KeyPathError) -> Refusal {
 
 /// Maps the errors of condition headers.
 #[must_use]
-pub fn of_condition(error: ConditionError) -> Refusal {
+pub fn of_condition(error: ConditionError) -> ApiError {
     refuse(ProblemCode::MalformedCondition, error.to_string())
 }

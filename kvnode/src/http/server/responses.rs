@@ -9,12 +9,12 @@ use serde::Serialize;
 use super::app::App;
 use crate::frontend::limits::LARGE_ANSWER_BYTES;
 use crate::frontend::quotas::{Quotas, Share};
-use crate::frontend::rejection::{Refusal, too_many};
+use crate::frontend::rejection::{ApiError, too_many};
 use crate::frontend::response_memory::ResponseMemory;
 
 /// A value that counts against the memory for answers until its client took it. Small ones do not, where a connection has
 /// one at a time.
-pub fn counted(app: &App, extensions: &Extensions, value: Bytes) -> Result<Bytes, Refusal> {
+pub fn counted(app: &App, extensions: &Extensions, value: Bytes) -> Result<Bytes, ApiError> {
     if value.len() < LARGE_ANSWER_BYTES && extensions.get::<std::sync::Arc<Quotas>>().is_none() {
         return Ok(value);
     }
@@ -28,7 +28,7 @@ pub fn admitted(
     extensions: &Extensions,
     value: Bytes,
     memory: ResponseMemory<'_>,
-) -> Result<Bytes, Refusal> {
+) -> Result<Bytes, ApiError> {
     match memory.into_share() {
         Some(share) => Ok(held(value, share)),
         None => counted(app, extensions, value),
@@ -54,7 +54,7 @@ pub async fn read_only_document<T: Serialize>(
     extensions: &Extensions,
     build: impl FnOnce() -> T + Send + 'static,
     memory: ResponseMemory<'_>,
-) -> Result<Response, Refusal> {
+) -> Result<Response, ApiError> {
     let json = app.offload.run(memory.bytes(), move || encode(&build())).await;
     let Some(mut share) = memory.into_share() else {
         return counted(app, extensions, json).map(json_response);

@@ -9,12 +9,12 @@ use placement::{Epoch, NodeId, PartitionId};
 use super::TestServer;
 use super::fake::{first_view, name};
 use crate::frontend::reading::BodyError;
-use crate::frontend::rejection::{Refusal, of_body, of_request};
+use crate::frontend::rejection::{ApiError, of_body, of_request};
 use crate::http::server::problem::{of_condition, of_init, of_key, of_transfer};
 use crate::rpc::error::RequestError;
 use crate::service::TransferError;
 
-fn check(refusal: &Refusal, status: u16, code: &str) {
+fn check(refusal: &ApiError, status: u16, code: &str) {
     assert_eq!((refusal.status, refusal.code.as_str()), (status, code), "{refusal:?}");
     assert!(!refusal.detail.is_empty() && !refusal.detail.contains('\n'), "{refusal:?}");
     let answer = refusal.to_response(1);

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use kvcore::Rejection;
 use kvcore::partition::Command;
 use kvredis::multi::tag_of;
 use kvredis::transaction::{Transaction, Verdict};
@@ -15,7 +16,6 @@ use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 use tokio::time::timeout;
 
 use crate::core_handle::ReplyTo;
-use crate::rpc::messages::PeerRefusal;
 use crate::runtime::memory::{Permit, Pool};
 
 /// The transactions of one partition take at most one part in this many of the pool.
@@ -29,7 +29,7 @@ const THREADS_MAX: usize = 16;
 /// The longest time that is left for the reply to a transaction that is stopped.
 const REPLY_TIME_MAX: Duration = Duration::from_millis(250);
 
-type Answer = oneshot::Sender<Result<Verdict, PeerRefusal>>;
+type Answer = oneshot::Sender<Result<Verdict, Rejection>>;
 type Held = Vec<(Command, ReplyTo)>;
 
 /// The queues of all tags that have a running task. Cheap to clone.
@@ -91,7 +91,7 @@ impl Waiting {
         !self.reply.is_closed() && Instant::now() < self.deadline
     }
 
-    pub fn answer(self, verdict: Result<Verdict, PeerRefusal>) {
+    pub fn answer(self, verdict: Result<Verdict, Rejection>) {
         // The client may have timed out.
         let _ = self.reply.send(verdict);
     }
@@ -116,7 +116,7 @@ impl TransactionQueues {
         partition: PartitionId,
         bytes: usize,
         deadline: Instant,
-    ) -> Result<Admitted, PeerRefusal> {
+    ) -> Result<Admitted, Rejection> {
         let (pool, share) = (&self.0.pool, self.share_of(partition));
         let admitted = async {
             let of_partition = reserve(&share, bytes).await;
@@ -126,7 +126,7 @@ impl TransactionQueues {
             }
         };
         let half = deadline.saturating_duration_since(Instant::now()) / 2;
-        timeout(half, admitted).await.map_err(|_elapsed| PeerRefusal::Overloaded)
+        timeout(half, admitted).await.map_err(|_elapsed| Rejection::Overloaded)
     }
 
     fn share_of(&self, partition: PartitionId) -> Pool {

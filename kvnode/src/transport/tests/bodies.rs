@@ -10,13 +10,13 @@ use kvcore::message::{
     SleepHeartbeat, SleepResponse,
 };
 use kvcore::partition::{Command, Condition};
-use kvcore::{GroupId, LogIndex, ReplicaId, Revision, SnapshotId, Term, Time, Version};
+use kvcore::{GroupId, LogIndex, Rejection, ReplicaId, Revision, SnapshotId, Term, Time, Version};
 use placement::{Epoch, NodeId, PartitionId, SnapshotError};
 use proptest::prelude::*;
 use raft::eraftpb::{Entry, Message, MessageType};
 
 use super::support::{CLUSTER, registration, state};
-use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::transport::body::{
     BodyError, append_answer, append_message, append_request, message_size, parse_answers,
     parse_messages, parse_requests,
@@ -206,7 +206,7 @@ fn the_bytes_of_requests_and_answers_do_not_change() {
     );
     assert_eq!(hex(&body), golden);
     body.clear();
-    let refusal = PeerRefusal::NotLeader { leader: None, epoch: Epoch::new(1) };
+    let refusal = Rejection::NotLeader { leader: None, epoch: Epoch::new(1) };
     append_answer(&mut body, 2, &PeerAnswer::Refused(refusal));
     append_answer(&mut body, 3, &PeerAnswer::FoundingAccepted);
     let golden = concat!(

@@ -3,7 +3,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use kvcore::cluster::Health;
 use kvcore::message::PeerMessage;
-use kvcore::{ClusterId, Revision};
+use kvcore::{ClusterId, Rejection, Revision};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -11,7 +11,7 @@ use super::support::{
     CLUSTER, Manner, REVERSED, Recorder, member, registration, socket, soon, state, wait_for,
 };
 use crate::identity::local::LocalNode;
-use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::transport::frame::{FrameKind, Sender, append_frame};
 use crate::transport::hello::{Channel, Hello, greeting};
 use crate::transport::{AddressCallError, CallError, ConnectError, Listener, NotSent, Peers};
@@ -73,7 +73,7 @@ async fn answers_find_their_requests_in_whatever_order_they_come() {
     });
     for (number, answer) in join_all(calls).await {
         let reason = number.to_string();
-        assert_eq!(answer, Ok(PeerAnswer::Refused(PeerRefusal::Storage { reason })));
+        assert_eq!(answer, Ok(PeerAnswer::Refused(Rejection::Storage { reason })));
     }
 }
 

@@ -1,9 +1,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvcore::Revision;
 use kvcore::cluster::Registration;
 use kvcore::message::PeerMessage;
+use kvcore::{Rejection, Revision};
 use placement::NodeName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -12,7 +12,7 @@ use super::support::{
     CLUSTER, Manner, Recorder, member, registration, socket, soon, state, wait_for,
 };
 use crate::identity::local::LocalNode;
-use crate::rpc::messages::{PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{PeerAnswer, PeerRequest};
 use crate::tls::Credentials;
 use crate::tls::tests::Authority;
 use crate::transport::frame::FrameKind;
@@ -144,6 +144,6 @@ async fn a_node_registers_under_no_other_identity_or_name() {
     for (id, name) in [(other.id, &own.name), (own.id, &other.name)] {
         let forged = Registration { id, name: name.clone(), ..own.clone() };
         let answer = peers.call(other.id, PeerRequest::Register(forged), soon()).await;
-        assert!(matches!(answer, Ok(PeerAnswer::Refused(PeerRefusal::Malformed))), "{answer:?}");
+        assert!(matches!(answer, Ok(PeerAnswer::Refused(Rejection::Malformed))), "{answer:?}");
     }
 }

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 
 use kvcore::cluster::{ClusterState, Founding, Registration, found};
 use kvcore::message::PeerMessage;
-use kvcore::{ClusterId, Level};
+use kvcore::{ClusterId, Level, Rejection};
 use placement::{
     Epoch, NodeId, NodeName, PartitionBits, ReplicationFactor, TokenPolicy, Weight, Zone,
 };
 use tokio::net::TcpListener;
 
 use crate::identity::local::LocalNode;
-use crate::rpc::messages::{Identity, PeerAnswer, PeerRefusal, PeerRequest};
+use crate::rpc::messages::{Identity, PeerAnswer, PeerRequest};
 use crate::transport::{Answerer, Listener, PeerService};
 use crate::view::ViewHandle;
 
@@ -123,7 +123,7 @@ impl PeerService for Recorder {
                 let PeerRequest::FetchView { newer_than } = request else { continue };
                 // The number of the request comes back in an answer of another kind.
                 let reason = newer_than.to_string();
-                answerer.refuse(PeerRefusal::Storage { reason });
+                answerer.refuse(Rejection::Storage { reason });
             }
         }
     }

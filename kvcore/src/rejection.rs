@@ -1,0 +1,75 @@
+//! Why a node did not serve a request.
+//!
+//! The core replies with a [`Rejection`], and `kvnode` passes it unchanged to the router that sent the request, on this
+//! node or another. The router then retries or fails the request.
+
+use placement::{Epoch, NodeId};
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use crate::cluster::ClusterRefusal;
+use crate::flow::Limit;
+use crate::ids::ClusterId;
+
+/// Why a node did not serve a request. Every variant but [`Rejection::OutcomeUnknown`] means that nothing was changed.
+///
+/// It is sent between nodes and encoded by position, so add new variants at the end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Error)]
+pub enum Rejection {
+    #[error("the node does not belong to a cluster yet")]
+    NotInitialised,
+    #[error("the node does not lead the group")]
+    NotLeader {
+        /// The leader, if the node knows it.
+        leader: Option<NodeId>,
+        epoch: Epoch,
+    },
+    #[error("the node holds no replica of the group")]
+    NoReplica { epoch: Epoch },
+    /// A queue is full.
+    #[error("the node is overloaded")]
+    Overloaded,
+    #[error("the command was overwritten by another leader's entry")]
+    Overwritten,
+    /// The command was proposed, and may or may not be applied.
+    #[error("the outcome is unknown")]
+    OutcomeUnknown,
+    #[error("the deadline had passed when the request arrived")]
+    Expired,
+    #[error("the node belongs to cluster {cluster}")]
+    OtherCluster { cluster: ClusterId },
+    #[error("invalid bootstrap request: {reason}")]
+    BadFounding { reason: String },
+    /// Group 0 rejected the command.
+    #[error("the cluster rejected the request: {0}")]
+    Cluster(ClusterRefusal),
+    /// The node does not have the snapshot, or the requested chunk of it.
+    #[error("the node does not have the snapshot")]
+    NoSnapshot,
+    #[error("a part of the request exceeds a limit of the node")]
+    OutOfLimits,
+    /// This node, or too many of the group's nodes, have no free disk space.
+    #[error("the node's disk is full")]
+    DiskFull,
+    #[error("the node's store failed: {reason}")]
+    Storage { reason: String },
+    #[error("the node does not support the request")]
+    Malformed,
+    #[error("the node is shutting down")]
+    ShuttingDown,
+    /// The group's state does not allow the request, but a retry may succeed.
+    #[error("the group's current state does not allow the request")]
+    NotNow,
+    /// The node's transfer budget is used up, or transfers are paused. Retry later.
+    #[error("the node's transfer limit is reached")]
+    CopyBudget,
+    /// Never sent: on the wire, this is the command's outcome.
+    #[error("the partition is read-only")]
+    ReadOnly {
+        /// The end of read-only mode, in unix milliseconds.
+        until_ms: u64,
+    },
+    /// Too few of the partition's nodes keep up with writes. Since feature level 7.
+    #[error("writes are throttled: {0}")]
+    Throttled(Limit),
+}
