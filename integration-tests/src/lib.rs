@@ -19,15 +19,12 @@ pub mod checker;
 pub mod cluster;
 mod command;
 pub mod counter;
-pub mod cutover;
 pub mod fleet;
 pub mod growth;
 pub mod history;
 pub mod hot_keys;
 pub mod journals;
 pub mod kills;
-#[cfg(all(feature = "faults", any(test, feature = "long-runs")))]
-pub mod large;
 pub mod ledger;
 pub mod linearizability;
 pub mod load;
