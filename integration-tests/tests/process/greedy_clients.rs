@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use futures_util::future::try_join_all;
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE, ports};
+use integration_tests::outage::peak_resident_bytes;
 use integration_tests::redis::Redis;
 use integration_tests::wait::{hold, wait_for};
 use integration_tests::wire::{Connection, Exchange, Reply, Request, Wire};
@@ -61,7 +62,7 @@ async fn large_requests_wait_for_memory_and_stalled_clients_lose_theirs() -> any
         ensure!(reply == ":20", "{reply}");
     }
 
-    let peak = peak_resident_bytes(&cluster)?;
+    let peak = peak_resident_bytes(cluster.node(0))?;
     ensure!(peak < MEMORY_BYTES, "the node has used {} MiB", peak >> 20);
     cluster.finish()
 }
@@ -185,12 +186,4 @@ async fn retry(address: String, request: Request, failures: Arc<AtomicUsize>) {
         failures.fetch_add(1, Ordering::Relaxed);
         hold(Duration::from_millis(250)).await;
     }
-}
-
-pub fn peak_resident_bytes(cluster: &Cluster) -> anyhow::Result<u64> {
-    let pid = cluster.node(0).pid().context("the node does not run")?;
-    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
-    let kibibytes = line.and_then(|line| line.split_whitespace().next());
-    Ok(kibibytes.context("the node has ended")?.parse::<u64>()? * 1024)
 }

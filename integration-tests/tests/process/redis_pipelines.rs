@@ -7,6 +7,7 @@ use anyhow::{Context, ensure};
 use futures_util::future::try_join_all;
 use integration_tests::cluster::ports::{self, Reservation};
 use integration_tests::cluster::{Cluster, ClusterOptions, READY_DEADLINE};
+use integration_tests::outage::peak_resident_bytes;
 use integration_tests::plans::kvctl_ok;
 use integration_tests::redis::{Redis, encode};
 use integration_tests::wait::wait_for;
@@ -15,8 +16,6 @@ use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::sync::Barrier;
 use tokio::time::timeout;
-
-use crate::greedy_clients::peak_resident_bytes;
 
 /// With this memory, one connection can buffer 16 MiB.
 const MEMORY_BYTES: u64 = 512 << 20;
@@ -309,7 +308,7 @@ async fn a_hundred_pipelines_of_100_mb_that_read_nothing_stay_within_the_memory_
     for redis in &mut clients[..3] {
         executed_before(OVERFLOW, &replies(redis, COMMANDS).await?)?;
     }
-    let peak = peak_resident_bytes(&cluster)?;
+    let peak = peak_resident_bytes(cluster.node(0))?;
     println!("the node has used {} MiB", peak >> 20);
     ensure!(peak < MEMORY_BYTES / 2, "the node has used {} MiB", peak >> 20);
     cluster.finish()
