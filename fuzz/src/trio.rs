@@ -2,31 +2,19 @@
 //!
 //! The fourth is away, and a plan takes it out of the ring. So there is something to copy, to compare and to decide.
 
-use std::borrow::Cow;
-use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use kvcore::cluster::{
     self, ClusterCommand, ClusterOutcome, ClusterState, FOUNDING_REVISION, PlanProposal,
 };
-use kvcore::group::DUE_ROWS_MAX;
 use kvcore::message::PeerMessage;
-use kvcore::partition::{
-    Command, Condition, Need, PartitionDigest, PartitionDigestBuilder, PartitionState, RecordMap,
-};
+use kvcore::partition::{Command, Condition};
 use kvcore::snapshot::{BuiltSnapshot, SnapshotManifest};
-use kvcore::storage::{
-    Boot, BootReplica, Progress, ReadError, ReplicaRecord, Store, StoreError, WriteBatch, WriteOp,
-};
-use kvcore::{
-    Core, CoreConfig, Effect, Event, Faults, Generation, GroupId, ReplicaId, Settings, SnapshotId,
-    Time,
-};
+use kvcore::test_store::MemoryStore;
+use kvcore::{Core, CoreConfig, Effect, Event, Faults, GroupId, Settings, SnapshotId, Time};
 use migration::{Advance, MoveId, Step, Transition};
-use placement::{Change, Epoch, NodeId, PartitionBits, PartitionId, PlanRules, TokenPolicy};
-use raft::eraftpb::Entry;
+use placement::{Change, Epoch, NodeId, PartitionId, PlanRules, TokenPolicy};
 
 use crate::{cluster_of, node_id};
 
@@ -46,7 +34,7 @@ pub struct Trio {
 
 struct Node {
     core: Core<()>,
-    disk: Disk,
+    disk: MemoryStore,
     inbox: Vec<Event<()>>,
     has_ended: bool,
 }
@@ -57,7 +45,7 @@ impl Trio {
         let (settings, now) = (Settings::default(), Time::from_nanos(1_000_000_000));
         let view = Arc::new(with_plan(is_published));
         let mut nodes: Vec<Node> =
-            (0..3).map(|number| boot(number, Disk::default(), &settings, now)).collect();
+            (0..3).map(|number| boot(number, MemoryStore::default(), &settings, now)).collect();
         for node in &mut nodes {
             node.inbox.push(Event::AdoptView(Arc::clone(&view)));
         }
@@ -111,7 +99,7 @@ impl Trio {
                         }
                         let messages = vec![message];
                         self.nodes[to].inbox.push(Event::Peer { from, messages });
-                    } else if let Some(event) = self.nodes[number].disk.answer(effect) {
+                    } else if let Some(event) = execute(&self.nodes[number].disk, effect) {
                         self.nodes[number].inbox.push(event);
                     }
                 }
@@ -120,7 +108,7 @@ impl Trio {
     }
 }
 
-fn boot(number: usize, disk: Disk, settings: &Settings, now: Time) -> Node {
+fn boot(number: usize, disk: MemoryStore, settings: &Settings, now: Time) -> Node {
     let config = CoreConfig {
         provenance: kvcore::identity::Provenance::default(),
         node: node_id(number),
@@ -158,165 +146,33 @@ fn with_plan(is_published: bool) -> ClusterState {
     state
 }
 
-/// What a core has written.
-#[derive(Default)]
-struct Disk {
-    log: BTreeMap<(GroupId, u64), Entry>,
-    data: BTreeMap<(PartitionId, Generation), RecordMap>,
-    records: BTreeMap<GroupId, ReplicaRecord>,
-    progress: BTreeMap<GroupId, Progress>,
-    tombstones: Vec<(GroupId, ReplicaId)>,
-    cluster: Option<Arc<ClusterState>>,
-    view: Option<Arc<ClusterState>>,
-    election_timeout: Option<Duration>,
-}
-
-impl Disk {
-    /// What a core finds when it starts.
-    fn boot(&self) -> Boot {
-        let replicas = self.records.iter().map(|(&group, record)| {
-            let progress = self.progress[&group];
-            let tail =
-                self.log.range((group, progress.applied.index.get() + 1)..=(group, u64::MAX));
-            BootReplica {
-                group,
-                record: record.clone(),
-                progress,
-                tail: tail.map(|(_, entry)| entry.clone()).collect(),
-                generation_max: record.generation,
-            }
-        });
-        Boot {
-            replicas: replicas.collect(),
-            tombstones: self.tombstones.clone(),
-            cluster: self.cluster.clone(),
-            view: self.view.clone(),
-            election_timeout: self.election_timeout,
-            ..Boot::default()
+/// Executes an effect immediately, and returns its completion event. Snapshots always succeed.
+fn execute(store: &MemoryStore, effect: Effect<()>) -> Option<Event<()>> {
+    match effect {
+        Effect::BuildSnapshot { group } => {
+            Some(Event::SnapshotBuilt { group, snapshot: snapshot(store, group) })
         }
-    }
-
-    /// A snapshot without data: that would not come with a message.
-    fn snapshot(&self, group: GroupId) -> Option<BuiltSnapshot> {
-        let (record, progress) = (self.records.get(&group)?, self.progress.get(&group)?);
-        let manifest = SnapshotManifest {
-            id: SnapshotId(progress.applied.index.get()),
-            source: node_id(0),
-            configuration: record.configuration.clone(),
-            state: progress.state,
-            chunks: 1,
-            bytes: 1,
-            checksum: 1,
-            system_chunks: 0,
-            is_streamed: false,
-            tenures: record.tenures.clone(),
-        };
-        Some(BuiltSnapshot { position: progress.applied, manifest })
-    }
-
-    fn rows(&self, partition: PartitionId, generation: Generation) -> Cow<'_, RecordMap> {
-        let rows = self.data.get(&(partition, generation.installation()));
-        rows.map_or_else(Cow::default, Cow::Borrowed)
-    }
-
-    fn digest(
-        &self,
-        partition: PartitionId,
-        generation: Generation,
-        state: &PartitionState,
-    ) -> PartitionDigest {
-        let bits = PartitionBits::new(PARTITION_BITS).expect("few partitions");
-        let (mut digest, rows) =
-            (PartitionDigestBuilder::new(partition, bits), self.rows(partition, generation));
-        rows.records.iter().for_each(|(key, record)| digest.add(key, record));
-        rows.system.iter().for_each(|(row, value)| digest.add_system(row, value));
-        digest.finish(state)
-    }
-
-    fn rows_mut(&mut self, of: PartitionId, at: Generation) -> &mut BTreeMap<Bytes, Bytes> {
-        let rows = self.data.entry((of, at.installation())).or_default();
-        if at == at.installation() { &mut rows.records } else { &mut rows.system }
-    }
-
-    /// Does what a core asks for, at once.
-    fn answer(&self, effect: Effect<()>) -> Option<Event<()>> {
-        Some(match effect {
-            Effect::Sync { sync } => Event::Synced { sync },
-            Effect::FetchEntries { group, low, high, bytes_max: _ } => {
-                let entries = self.log.range((group, low.get())..(group, high.get()));
-                let entries = entries.map(|(_, entry)| entry.clone()).collect();
-                Event::EntriesFetched { group, low, entries }
-            }
-            Effect::BuildSnapshot { group } => {
-                Event::SnapshotBuilt { group, snapshot: self.snapshot(group) }
-            }
-            Effect::ReceiveSnapshot { group, manifest: _, generation } => {
-                Event::SnapshotReceived { group, generation, outcome: Ok(()) }
-            }
-            Effect::FindExpired { group, generation, from_ms, through_ms } => {
-                let rows = self.rows(group.partition()?, generation);
-                let (due, next_ms) = rows.expired(from_ms, through_ms, DUE_ROWS_MAX);
-                Event::ExpiredFound { group, due, next_ms }
-            }
-            Effect::ComputeDigest { group, index, generation, state, at_leisure: _ } => {
-                let digest = Some(self.digest(group.partition()?, generation, &state));
-                Event::DigestComputed { group, index, digest }
-            }
-            _ => return None,
-        })
+        Effect::ReceiveSnapshot { group, manifest: _, generation } => {
+            Some(Event::SnapshotReceived { group, generation, outcome: Ok(()) })
+        }
+        effect => store.execute(effect),
     }
 }
 
-impl Store for Disk {
-    fn row(
-        &self,
-        partition: PartitionId,
-        generation: Generation,
-        key: &[u8],
-        need: Need,
-    ) -> Result<Option<Bytes>, ReadError> {
-        let rows = self.rows(partition, generation);
-        let is_record = generation == generation.installation();
-        let row = if is_record { rows.records.get(key) } else { rows.system.get(key) };
-        Ok(row.map(|row| need.of(row)))
-    }
-
-    fn write(&mut self, batch: WriteBatch) -> Result<(), StoreError> {
-        for op in batch.ops {
-            match op {
-                WriteOp::Append { group, entries } => {
-                    self.log.extend(entries.into_iter().map(|it| ((group, it.index), it)));
-                }
-                WriteOp::DropEntries { group, from, to } => {
-                    self.log.retain(|(of, index), _| {
-                        *of != group || !(from.get()..to.get()).contains(index)
-                    });
-                }
-                WriteOp::PutRecord { partition, generation, key, record } => {
-                    self.rows_mut(partition, generation).insert(key, record);
-                }
-                WriteOp::DeleteRecord { partition, generation, key } => {
-                    self.rows_mut(partition, generation).remove(&key);
-                }
-                WriteOp::Replica { group, record } => {
-                    self.records.insert(group, record);
-                }
-                WriteOp::Progress { group, progress } => {
-                    self.progress.insert(group, progress);
-                }
-                WriteOp::Tombstone { group, replica } => {
-                    self.records.remove(&group);
-                    self.tombstones.push((group, replica));
-                }
-                WriteOp::Cluster { state } => self.cluster = Some(state),
-                WriteOp::ClusterChange { change } => {
-                    let state = self.cluster.as_mut().expect("a whole state was written before");
-                    change.apply_to(Arc::make_mut(state)).expect("it goes on from there");
-                }
-                WriteOp::View { state } => self.view = Some(state),
-                WriteOp::ElectionTimeout { timeout } => self.election_timeout = Some(timeout),
-            }
-        }
-        Ok(())
-    }
+/// Builds a snapshot without data, because messages carry only the manifest.
+fn snapshot(store: &MemoryStore, group: GroupId) -> Option<BuiltSnapshot> {
+    let (record, progress) = (store.replicas.get(&group)?, store.progress.get(&group)?);
+    let manifest = SnapshotManifest {
+        id: SnapshotId(progress.applied.index.get()),
+        source: node_id(0),
+        configuration: record.configuration.clone(),
+        state: progress.state,
+        chunks: 1,
+        bytes: 1,
+        checksum: 1,
+        system_chunks: 0,
+        is_streamed: false,
+        tenures: record.tenures.clone(),
+    };
+    Some(BuiltSnapshot { position: progress.applied, manifest })
 }

@@ -34,6 +34,9 @@ pub mod settings;
 pub mod shards;
 pub mod snapshot;
 pub mod storage;
+#[cfg(any(test, feature = "test-store"))]
+#[path = "node/tests/store.rs"]
+pub mod test_store;
 pub mod time;
 
 pub use clocks::ClusterClock;

@@ -1,7 +1,7 @@
 //! Three cores over maps in memory, in one thread and without faults: enough to see that the parts
 //! fit. The simulator in `integration-tests` is where they are made to fail.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,173 +9,21 @@ use bytes::Bytes;
 use placement::{
     NodeId, NodeName, PartitionBits, PartitionId, ReplicationFactor, TokenPolicy, Weight, Zone,
 };
-use raft::eraftpb::Entry;
 
 use crate::Faults;
 use crate::cluster::{ClusterState, Founding, Registration, found};
 use crate::event::{Alarm, Effect, Event, Reply};
 use crate::group::{GroupSummary, Role};
-use crate::ids::{ClusterId, Generation, GroupId, LogIndex, ReplicaId};
+use crate::ids::{ClusterId, GroupId, LogIndex};
 use crate::level::Level;
 use crate::message::{CopyFailure, Implausible, PeerMessage, entries_memory};
 use crate::node::{Core, CoreConfig};
-use crate::partition::{
-    Need, PartitionDigest, PartitionDigestBuilder, PartitionState, Record, RecordMap,
-};
+use crate::partition::Record;
 use crate::read_gate::ReadGate;
 use crate::settings::Settings;
-use crate::storage::{
-    Boot, BootReplica, Prefetch, Progress, ReadError, ReplicaRecord, Store, StoreError, WriteBatch,
-    WriteOp,
-};
+use crate::storage::{Prefetch, ReplicaRecord, StoreError};
+use crate::test_store::MemoryStore;
 use crate::time::Time;
-
-/// What is on one node's disk.
-#[derive(Default)]
-pub struct MemoryStore {
-    log: BTreeMap<(GroupId, u64), Entry>,
-    replicas: BTreeMap<GroupId, ReplicaRecord>,
-    progress: BTreeMap<GroupId, Progress>,
-    tombstones: BTreeSet<(GroupId, ReplicaId)>,
-    records: BTreeMap<(PartitionId, Generation, Bytes), Bytes>,
-    cluster: Option<Arc<ClusterState>>,
-    view: Option<Arc<ClusterState>>,
-    election_timeout: Option<Duration>,
-    /// Bytes of records that the largest batch has written.
-    pub most_written: usize,
-    /// Whether every read misses the cache.
-    is_cold: bool,
-}
-
-impl MemoryStore {
-    pub fn get(
-        &self,
-        partition: PartitionId,
-        generation: Generation,
-        key: &[u8],
-    ) -> Option<Record> {
-        let key = (partition, generation, Bytes::copy_from_slice(key));
-        self.records.get(&key).map(|bytes| Record::decode(bytes.clone()).expect("it was encoded"))
-    }
-
-    fn digest(
-        &self,
-        group: GroupId,
-        generation: Generation,
-        state: &PartitionState,
-    ) -> PartitionDigest {
-        let partition = group.partition().expect("group 0 has no digest");
-        let bits = self.view.as_ref().expect("there is a cluster").ring.partition_bits();
-        let mut digest = PartitionDigestBuilder::new(partition, bits);
-        let here =
-            |(of, at, _): &(PartitionId, Generation, Bytes)| (*of, *at) == (partition, generation);
-        for ((_, _, key), record) in self.records.iter().filter(|(key, _)| here(key)) {
-            digest.add(key, record);
-        }
-        digest.finish(state)
-    }
-
-    fn expired(
-        &self,
-        partition: PartitionId,
-        generation: Generation,
-        (from_ms, through_ms): (u64, u64),
-    ) -> (Vec<Bytes>, u64) {
-        let of = |(key, _): &(&(PartitionId, Generation, Bytes), &Bytes)| {
-            (key.0, key.1) == (partition, generation.system())
-        };
-        let system = self.records.iter().filter(of).map(|(key, row)| (key.2.clone(), row.clone()));
-        let rows = RecordMap { system: system.collect(), ..RecordMap::default() };
-        rows.expired(from_ms, through_ms, crate::group::DUE_ROWS_MAX)
-    }
-
-    fn boot(&self) -> Boot {
-        let replicas = self.replicas.iter().map(|(&group, record)| {
-            let progress = self.progress[&group];
-            let after = progress.applied.index.get() + 1;
-            BootReplica {
-                group,
-                record: record.clone(),
-                progress,
-                tail: self
-                    .log
-                    .range((group, after)..=(group, u64::MAX))
-                    .map(|(_, it)| it.clone())
-                    .collect(),
-                generation_max: record.generation,
-            }
-        });
-        Boot {
-            replicas: replicas.collect(),
-            tombstones: self.tombstones.iter().copied().collect(),
-            cluster: self.cluster.clone(),
-            view: self.view.clone(),
-            election_timeout: self.election_timeout,
-            partial_copies: Vec::new(),
-        }
-    }
-}
-
-impl Store for MemoryStore {
-    fn row(
-        &self,
-        partition: PartitionId,
-        generation: Generation,
-        key: &[u8],
-        need: Need,
-    ) -> Result<Option<Bytes>, ReadError> {
-        if self.is_cold {
-            return Err(ReadError::NotInMemory);
-        }
-        let row = self.records.get(&(partition, generation, Bytes::copy_from_slice(key)));
-        Ok(row.map(|row| need.of(row)))
-    }
-
-    fn write(&mut self, batch: WriteBatch) -> Result<(), StoreError> {
-        let bytes = batch.ops.iter().map(|op| match op {
-            WriteOp::PutRecord { record, .. } => record.len(),
-            _ => 0,
-        });
-        self.most_written = self.most_written.max(bytes.sum());
-        for op in batch.ops {
-            match op {
-                WriteOp::Append { group, entries } => {
-                    self.log.extend(entries.into_iter().map(|it| ((group, it.index), it)));
-                }
-                WriteOp::DropEntries { group, from, to } => {
-                    for index in from.get()..to.get() {
-                        self.log.remove(&(group, index));
-                    }
-                }
-                WriteOp::Replica { group, record } => {
-                    self.replicas.insert(group, record);
-                }
-                WriteOp::Progress { group, progress } => {
-                    self.progress.insert(group, progress);
-                }
-                WriteOp::Tombstone { group, replica } => {
-                    self.replicas.remove(&group);
-                    self.progress.remove(&group);
-                    self.tombstones.insert((group, replica));
-                }
-                WriteOp::PutRecord { partition, generation, key, record } => {
-                    self.records.insert((partition, generation, key), record);
-                }
-                WriteOp::DeleteRecord { partition, generation, key } => {
-                    self.records.remove(&(partition, generation, key));
-                }
-                WriteOp::Cluster { state } => self.cluster = Some(state),
-                WriteOp::ClusterChange { change } => {
-                    let state = self.cluster.as_mut().expect("a whole state was written before");
-                    change.apply_to(Arc::make_mut(state)).expect("it goes on from there");
-                }
-                WriteOp::View { state } => self.view = Some(state),
-                WriteOp::ElectionTimeout { timeout } => self.election_timeout = Some(timeout),
-            }
-        }
-        Ok(())
-    }
-}
 
 struct Node {
     core: Core<u64>,
@@ -418,18 +266,11 @@ impl Trio {
                 let twice = self.replies.insert(to, reply);
                 assert!(twice.is_none(), "request {to} was answered twice: {twice:?}");
             }
-            Effect::Sync { sync } => mail.push_back((number, Event::Synced { sync })),
-            Effect::FetchEntries { group, low, high, bytes_max } => {
-                let range = (group, low.get())..(group, high.get());
-                let mut bytes = 0;
-                let fits = |entry: &Entry| {
-                    let is_first = bytes == 0;
-                    bytes += 1 + entry.data.len() as u64;
-                    is_first || bytes <= bytes_max
-                };
-                let entries = node.store.log.range(range).map(|(_, it)| it.clone());
-                let entries = entries.take_while(fits).collect();
-                mail.push_back((number, Event::EntriesFetched { group, low, entries }));
+            effect @ (Effect::Sync { .. }
+            | Effect::FetchEntries { .. }
+            | Effect::FindExpired { .. }
+            | Effect::ComputeDigest { .. }) => {
+                mail.extend(node.store.execute(effect).map(|event| (number, event)));
             }
             Effect::Prefetch(request) => {
                 self.prefetches.push((number, request.clone()));
@@ -459,16 +300,6 @@ impl Trio {
             }
             Effect::ReplicaRemoved { group } => {
                 node.gates.remove(&group);
-            }
-            Effect::FindExpired { group, generation, from_ms, through_ms } => {
-                let partition = group.partition().expect("nothing in group 0 expires");
-                let (due, next_ms) =
-                    node.store.expired(partition, generation, (from_ms, through_ms));
-                mail.push_back((number, Event::ExpiredFound { group, due, next_ms }));
-            }
-            Effect::ComputeDigest { group, index, generation, state, at_leisure: _ } => {
-                let digest = Some(node.store.digest(group, generation, &state));
-                mail.push_back((number, Event::DigestComputed { group, index, digest }));
             }
             Effect::Applied { .. } => {}
             Effect::Alarm(Alarm::ReplicasDiffer { .. }) | Effect::DifferenceOver { .. } => {}
