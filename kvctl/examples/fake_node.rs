@@ -1,11 +1,11 @@
-//! A node without Raft and disk, for testing `kvctl` alone: it takes a node's flags, remembers in a
-//! file beside its directory whether the cluster was founded, and keeps keys in memory.
+//! A node without Raft or storage, for testing `kvctl`. It accepts a node's flags, records in a file whether the
+//! cluster was bootstrapped, and returns the admin responses that a test provides. It accepts every write and finds
+//! no key.
 
-use std::collections::HashMap;
 use std::convert::Infallible;
 use std::error::Error;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,11 +15,9 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use kvapi::headers::{KV_PARTITION, KV_SERVED_BY, etag_value};
-use kvapi::{
-    InitAnswer, KeyPath, NodeInfo, NodeStage, Precondition, Problem, ProblemCode, RedundancyStatus,
-};
-use placement::{Epoch, NodeId, NodeName, PartitionId, Zone};
+use kvapi::headers::etag_value;
+use kvapi::{InitAnswer, KeyPath, NodeInfo, NodeStage, Problem, ProblemCode, RedundancyStatus};
+use placement::{Epoch, NodeId, NodeName, Zone};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -36,14 +34,6 @@ struct Node {
     answers: PathBuf,
     /// The cluster has given it up: it is never ready, and ends by itself.
     leaves: bool,
-    store: Mutex<Store>,
-}
-
-/// Keys with their versions, and the last version given.
-#[derive(Default)]
-struct Store {
-    last_version: u64,
-    values: HashMap<Bytes, (u64, Bytes)>,
 }
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -67,7 +57,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         founded: data_dir.join("../../founded"),
         answers: data_dir.join("../../answers"),
         leaves: data_dir.join("../leaves").exists(),
-        store: Mutex::default(),
     });
     let is_stubborn = arguments.iter().any(|argument| argument == "--stubborn");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -127,11 +116,8 @@ async fn answer(
             problem(Problem::new(ProblemCode::ClusterNotInitialised, "no data yet"))
         }
         path if path.starts_with("/v1/admin/") || path == "/v1/ring" => canned(&node, &head, &body),
-        path => match KeyPath::split(path).map(|path| path.key()) {
-            Some(Ok(key)) => key_call(&node, &head, key, body),
-            Some(Err(error)) => problem(Problem::new(ProblemCode::MalformedKey, error.to_string())),
-            None => problem(Problem::new(ProblemCode::NoSuchRoute, path)),
-        },
+        path if KeyPath::split(path).is_some() => key_response(&head.method),
+        path => problem(Problem::new(ProblemCode::NoSuchRoute, path)),
     };
     Ok(answer.map(Full::new))
 }
@@ -158,47 +144,13 @@ fn canned(node: &Node, head: &http::request::Parts, body: &Bytes) -> Response<By
     }
 }
 
-fn key_call(node: &Node, head: &http::request::Parts, key: Bytes, body: Bytes) -> Response<Bytes> {
-    let mut store = node.store.lock().unwrap_or_else(PoisonError::into_inner);
-    let Store { last_version, values } = &mut *store;
-    let current = values.get(&key).map(|(version, _)| *version);
-    let holds = match (Precondition::for_put(&head.headers), current) {
-        (Err(error), _) => {
-            return problem(Problem::new(ProblemCode::MalformedCondition, error.to_string()));
-        }
-        (Ok(Precondition::None), _) => true,
-        (Ok(Precondition::Absent), current) => current.is_none(),
-        (Ok(Precondition::Exists), current) => current.is_some(),
-        (Ok(Precondition::Version(version)), current) => current == Some(version),
-    };
-    if !holds && head.method != Method::GET {
-        let refusal = Problem::new(ProblemCode::PreconditionFailed, "another version");
-        return problem(match current {
-            Some(version) => refusal.with_version(version),
-            None => refusal,
-        });
+fn key_response(method: &Method) -> Response<Bytes> {
+    if *method == Method::GET {
+        return problem(Problem::new(ProblemCode::NotFound, "no such key"));
     }
-    let mut answer = Response::new(Bytes::new());
-    if head.method == Method::PUT {
-        *last_version += 1;
-        values.insert(key, (*last_version, body));
-        *answer.status_mut() = StatusCode::NO_CONTENT;
-        answer.headers_mut().insert("etag", etag_value(*last_version));
-    } else if head.method == Method::DELETE {
-        values.remove(&key);
-        *answer.status_mut() = StatusCode::NO_CONTENT;
-    } else {
-        let Some((version, value)) = values.get(&key) else {
-            return problem(Problem::new(ProblemCode::NotFound, "no such key"));
-        };
-        *answer.body_mut() = value.clone();
-        answer.headers_mut().insert("etag", etag_value(*version));
-    }
-    if let Ok(name) = node.name.as_str().parse() {
-        answer.headers_mut().insert(KV_SERVED_BY, name);
-    }
-    answer.headers_mut().insert(KV_PARTITION, PartitionId::new(0).get().into());
-    answer
+    let mut response = text(StatusCode::NO_CONTENT, "");
+    response.headers_mut().insert("etag", etag_value(1));
+    response
 }
 
 fn info(node: &Node, is_founded: bool) -> NodeInfo {

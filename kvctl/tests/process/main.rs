@@ -1,4 +1,4 @@
-//! Stories of `kvctl` as a process, with fake nodes in place of real ones.
+//! Tests of `kvctl` as a process. Most use fake nodes.
 
 #![allow(clippy::unwrap_used)]
 

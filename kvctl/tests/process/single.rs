@@ -3,11 +3,12 @@ use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::process::Stdio;
 
+use crate::fake::Fake;
 use crate::support::{DevUp, kvctl, signal, status as status_of, stderr, stdout, wait_for};
 
 #[test]
 fn keys_are_written_read_and_deleted_with_their_exit_codes() {
-    let up = DevUp::start(&["--nodes", "1"]);
+    let up = DevUp::start_real();
     up.wait_ready();
     let endpoint = format!("http://127.0.0.1:{}", up.port);
     let run = |arguments: &[&OsStr]| {
@@ -16,18 +17,21 @@ fn keys_are_written_read_and_deleted_with_their_exit_codes() {
     let text = |arguments: &[&str]| run(&arguments.iter().map(OsStr::new).collect::<Vec<_>>());
 
     let put = text(&["put", "a/../b", "v1"]);
-    assert_eq!((put.status.code(), stdout(&put).as_str()), (Some(0), "1\n"), "{}", stderr(&put));
+    assert_eq!(put.status.code(), Some(0), "{}", stderr(&put));
+    let version: u64 = stdout(&put).strip_suffix('\n').unwrap().parse().unwrap();
     let get = text(&["get", "a/../b"]);
     assert_eq!((get.status.code(), get.stdout.as_slice()), (Some(0), b"v1".as_slice()));
     let json = text(&["get", "a/../b", "-o", "json"]);
     let json: serde_json::Value = serde_json::from_slice(&json.stdout).unwrap();
-    assert_eq!((&json["value"], &json["version"]), (&"v1".into(), &1.into()));
+    assert_eq!((&json["value"], &json["version"]), (&"v1".into(), &version.into()));
 
     let taken = text(&["put", "a/../b", "v2", "--if-absent"]);
     assert_eq!(taken.status.code(), Some(4));
-    assert!(stderr(&taken).contains("version 1"), "{}", stderr(&taken));
-    assert_eq!(text(&["put", "a/../b", "v2", "--if-version", "7"]).status.code(), Some(4));
-    assert_eq!(text(&["put", "a/../b", "v2", "--if-version", "1"]).status.code(), Some(0));
+    assert!(stderr(&taken).contains(&format!("version {version}")), "{}", stderr(&taken));
+    let put_if =
+        |version: u64| text(&["put", "a/../b", "v2", "--if-version", &version.to_string()]);
+    assert_eq!(put_if(version + 1).status.code(), Some(4));
+    assert_eq!(put_if(version).status.code(), Some(0));
 
     assert_eq!(text(&["del", "a/../b"]).status.code(), Some(0));
     let gone = text(&["get", "a/../b"]);
@@ -71,8 +75,11 @@ fn keys_are_written_read_and_deleted_with_their_exit_codes() {
         report["result"]["operations"].as_u64().unwrap()
     };
     wait_for(closed_loop, |operations| *operations > 10);
+}
 
-    let paced = text(&[
+#[test]
+fn a_paced_bench_sends_the_requested_number_of_operations() {
+    let paced = Fake::new().run(&[
         "bench",
         "--route",
         "any",

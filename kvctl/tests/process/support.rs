@@ -97,14 +97,26 @@ impl DevUp {
         Self::start_in(tempfile::tempdir().unwrap(), free_port(), arguments)
     }
 
+    /// Starts a cluster of one real node. `KVNODE` overrides the binary beside `kvctl`.
+    pub fn start_real() -> Self {
+        let built = Path::new(env!("CARGO_BIN_EXE_kvctl")).with_file_name("kvnode");
+        let kvnode = std::env::var_os("KVNODE").map_or(built, PathBuf::from);
+        let arguments = ["--nodes", "1", "--zones", "1", "--partitions", "4"];
+        Self::spawn(&kvnode, tempfile::tempdir().unwrap(), free_port(), &arguments)
+    }
+
     pub fn start_in(dir: tempfile::TempDir, port: u16, arguments: &[&str]) -> Self {
+        Self::spawn(&fake_node(), dir, port, arguments)
+    }
+
+    fn spawn(kvnode: &Path, dir: tempfile::TempDir, port: u16, arguments: &[&str]) -> Self {
         let errors = fs::File::create(dir.path().join("up.err")).unwrap();
         let output = fs::File::create(dir.path().join("up.out")).unwrap();
         let child = kvctl()
             .args(["dev", "up", "--dir"])
             .arg(dir.path())
             .args(["--port", &port.to_string(), "--kvnode"])
-            .arg(fake_node())
+            .arg(kvnode)
             .args(arguments)
             .stdout(output)
             .stderr(errors)
