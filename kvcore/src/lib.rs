@@ -35,6 +35,9 @@ pub mod shard_message;
 pub mod shards;
 pub mod snapshot;
 pub mod storage;
+#[cfg(any(test, feature = "test-store"))]
+#[path = "node/tests/store.rs"]
+pub mod test_store;
 pub mod time;
 
 pub use clocks::ClusterClock;
