@@ -51,4 +51,6 @@ pub mod watching;
 pub mod wire;
 
 #[cfg(test)]
+mod manual;
+#[cfg(test)]
 mod tidy;
