@@ -85,7 +85,7 @@ problem_codes! {
     EmptyKey = "empty-key",
     /// The keys of an atomic batch do not share a tag.
     KeysApart = "keys-apart",
-    /// `If-Match` or `If-None-Match` is not `*` or one strong version tag.
+    /// `If-Match` or `If-None-Match` is malformed, or lists too many versions.
     MalformedCondition = "malformed-condition",
     /// The token is missing or invalid.
     Unauthenticated = "unauthenticated",
@@ -106,7 +106,7 @@ problem_codes! {
     NoSuchToken = "no-such-token",
     /// The API has no such path.
     NoSuchRoute = "no-such-route",
-    /// No member has this name or id.
+    /// No member has this name or ID.
     NoSuchNode = "no-such-node",
     /// No partition has this number, or this node holds no replica of it.
     NoSuchPartition = "no-such-partition",
@@ -118,7 +118,7 @@ problem_codes! {
     MethodNotAllowed = "method-not-allowed",
     /// The request did not arrive in time.
     RequestTimeout = "request-timeout",
-    /// The request conflicts with the current state.
+    /// The request conflicts with the current state, or is meant for another cluster.
     Conflict = "conflict",
     /// The cluster is already bootstrapped.
     AlreadyInitialised = "already-initialised",
@@ -136,7 +136,7 @@ problem_codes! {
     PreconditionFailed = "precondition-failed",
     /// The plan was made for another epoch, or does not match the staged changes.
     StalePlan = "stale-plan",
-    /// The value exceeds this node's size limit.
+    /// The value or the batch exceeds its size limit.
     ValueTooLarge = "value-too-large",
     /// The key exceeds the maximum key size.
     KeyTooLong = "key-too-long",
@@ -156,7 +156,7 @@ problem_codes! {
     HeadersTooLarge = "headers-too-large",
     /// An internal server error.
     Internal = "internal",
-    /// The API defines this feature, but this version does not implement it.
+    /// The feature needs a newer version, or an upgrade that is not finished.
     NotImplemented = "not-implemented",
     /// The partition or the membership service has no leader with a quorum.
     NoLeader = "no-leader",
@@ -164,7 +164,7 @@ problem_codes! {
     NodeUnreachable = "node-unreachable",
     /// The request was not executed because it could not be written to the audit log.
     NotAudited = "not-audited",
-    /// A queue is full.
+    /// A queue or buffer is full, or flow control is rejecting writes.
     Overloaded = "overloaded",
     /// The cluster is in read-only mode.
     ReadOnly = "read-only",
@@ -174,7 +174,7 @@ problem_codes! {
     ShuttingDown = "shutting-down",
     /// The deadline passed or the leader was lost before the outcome was known.
     OutcomeUnknown = "outcome-unknown",
-    /// This node's disk is full.
+    /// The disks of a majority of the partition's nodes are full.
     DiskFull = "disk-full",
 }
 
