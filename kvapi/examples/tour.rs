@@ -1,5 +1,5 @@
-//! The examples in Rust that `docs/api.md` shows. `cargo run --example tour http://127.0.0.1:7400` runs them, against any
-//! node.
+//! The examples in Rust that the API pages and `docs/rust-client.md` show.
+//! `cargo run --example tour http://127.0.0.1:7400` runs them, against any node.
 
 use std::error::Error;
 use std::pin::pin;
@@ -8,9 +8,9 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use kvapi::batch::{BatchOp, BatchRequest, OpKind};
 use kvapi::{
-    Client, ClientError, ClientOptions, Endpoint, GetOptions, IdempotencyKey, IncrementOptions,
-    Precondition, PutOptions, Scan, ScanOptions, Ttl, Update, Updated, Value, WatchOptions,
-    Watched,
+    Client, ClientCredentials, ClientError, ClientOptions, Endpoint, GetOptions, IdempotencyKey,
+    IncrementOptions, Precondition, ProblemCode, PutOptions, Scan, ScanOptions, Security, Ttl,
+    Update, Updated, Value, WatchOptions, Watched,
 };
 
 // ANCHOR: connect
@@ -19,6 +19,19 @@ async fn connect(nodes: &str) -> Result<Client, Box<dyn Error>> {
     Ok(Client::connect(&nodes, ClientOptions::default()).await?)
 }
 // ANCHOR_END: connect
+
+#[allow(dead_code)] // The tour runs against a cluster without TLS.
+// ANCHOR: secure
+async fn connect_securely(nodes: &str) -> Result<Client, Box<dyn Error>> {
+    let nodes = Endpoint::parse_list(nodes)?; // https://10.0.0.1:7400,https://10.0.0.2:7400
+    let ca = std::fs::read("creds/ca.crt")?;
+    let token = std::fs::read_to_string("shop.token")?;
+    let credentials =
+        ClientCredentials { authorities: &ca, token: Some(token.trim()), certificate: None };
+    let security = Some(Security::new(&credentials)?);
+    Ok(Client::connect(&nodes, ClientOptions { security, ..Default::default() }).await?)
+}
+// ANCHOR_END: secure
 
 // ANCHOR: write
 async fn write_and_read(client: &Client) -> Result<(), ClientError> {
@@ -125,6 +138,17 @@ async fn work_alone(client: &Client) -> Result<(), ClientError> {
 }
 // ANCHOR_END: lock
 
+// ANCHOR: errors
+async fn reserve(client: &Client, name: &[u8]) -> Result<bool, ClientError> {
+    let if_free = PutOptions { precondition: Precondition::Absent, ..Default::default() };
+    match client.put(name, "reserved".into(), &if_free).await {
+        Ok(_) => Ok(true),
+        Err(ClientError::Problem(it)) if it.code == ProblemCode::PreconditionFailed => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+// ANCHOR_END: errors
+
 /// Runs all examples, in the order of the page.
 ///
 /// # Errors
@@ -148,6 +172,9 @@ pub async fn run(nodes: &str) -> Result<(), Box<dyn Error>> {
     assert_eq!(count_once(&client).await?, count_once(&client).await?);
     watch(&client).await?;
     work_alone(&client).await?;
+    client.delete(b"name/ada", Precondition::None).await?;
+    assert!(reserve(&client, b"name/ada").await?);
+    assert!(!reserve(&client, b"name/ada").await?);
     Ok(())
 }
 
