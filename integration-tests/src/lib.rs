@@ -48,4 +48,6 @@ pub mod watching;
 pub mod wire;
 
 #[cfg(test)]
+mod manual;
+#[cfg(test)]
 mod tidy;
