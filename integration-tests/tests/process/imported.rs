@@ -123,7 +123,11 @@ async fn what_is_ambiguous_stops_the_import_with_its_cause() -> anyhow::Result<(
     let first = "{\"key\":\"a\",\"value\":\"1\"}\n";
     let second = |line: &str| format!("{first}{line}\n{LINES}").into_bytes();
     let cases: [(Vec<u8>, &str, usize); 14] = [
-        (second(r#"{"key":"x","flags":0,"value":"test"}"#), "--values base64 or --values text", 1),
+        (
+            second(r#"{"key":"x","flags":0,"value":"test"}"#),
+            "--value-encoding base64 or --value-encoding text",
+            1,
+        ),
         (b"key,value,expires_at_ms\na,1,\nb,1,1.90001E+12\n".into(), "rounded", 1),
         (b"key;value;ttl\na;1;\nb;1;3.600\n".into(), "the point in the ttl is ambiguous", 1),
         (b"key,value\r\na,1\r\nb\0,\x002\0\r\0\n\0".into(), "UTF-16", 1),
@@ -195,9 +199,9 @@ async fn ordinary_files_are_read_exactly() -> anyhow::Result<()> {
         ("Name,Setting\na,1\n", &["--key-column", "Name", "--value-column", "Setting"], &["1"], ""),
         ("1,a\n2,b\n", &["--columns", "value,key"], &["1", "2"], ""),
         ("Name,Value\na,1\n", &[], &[], "--key-column"),
-        (flagged, &[], &[], "--values text"),
-        (flagged, &["--values", "text"], &["true"], ""),
-        (r#"{"key":"a","value":"ZGIx","flags":0}"#, &["--values", "base64"], &["db1"], ""),
+        (flagged, &[], &[], "--value-encoding text"),
+        (flagged, &["--value-encoding", "text"], &["true"], ""),
+        (r#"{"key":"a","value":"ZGIx","flags":0}"#, &["--value-encoding", "base64"], &["db1"], ""),
     ];
     for (file, flags, values, part) in cases {
         let output = run(&cluster, &[&["import"], flags].concat(), file.as_bytes()).await?;

@@ -69,7 +69,12 @@ struct CreateArgs {
 pub struct Reading {
     /// Maximum bytes per second to read from each partition, at least 1MiB; four partitions are read
     /// at a time [default: 64MiB].
-    #[arg(long, value_name = "AMOUNT", value_parser = parse_amount)]
+    #[arg(
+        long = "bytes-per-second",
+        alias = "rate",
+        value_name = "BYTES",
+        value_parser = parse_amount
+    )]
     rate: Option<u64>,
     /// Fail if a partition stays unreadable for this long.
     #[arg(

@@ -62,7 +62,7 @@ pub struct Args {
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Prefix of the benchmark keys, which remain in the cluster afterwards.
-    #[arg(long, default_value = "bench-")]
+    #[arg(long = "prefix", alias = "key-prefix", value_name = "PREFIX", default_value = "bench-")]
     key_prefix: String,
     /// Number of load generator threads [default: one per core, at most 2].
     #[arg(long, value_parser = within(1_u16, 64))]
@@ -88,7 +88,7 @@ enum RouteArg {
 /// Runs the command.
 pub fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if args.key_prefix.len() > 1024 {
-        return Err(Failure::usage("--key-prefix is too long: the maximum is 1024 bytes"));
+        return Err(Failure::usage("--prefix is too long: the maximum is 1024 bytes"));
     }
     let is_ended = end_on_interrupt()?;
     let routing = match args.route {

@@ -52,7 +52,7 @@ pub struct Args {
     pattern: Option<String>,
     /// How the field or column `value` is encoded [default: base64 in the exports of etcd and
     /// Consul, otherwise text].
-    #[arg(long, value_name = "ENCODING")]
+    #[arg(long = "value-encoding", alias = "values", value_name = "ENCODING")]
     values: Option<Encoding>,
     /// Import an etcd export even if none of its keys has a value.
     #[arg(long)]
@@ -84,7 +84,7 @@ impl Args {
     fn check(&self, is_redis: bool) -> Result<(), Failure> {
         let for_files = [
             ("--from-line", self.from_line > 1),
-            ("--values", self.values.is_some()),
+            ("--value-encoding", self.values.is_some()),
             ("--key-column", self.key_column.is_some()),
             ("--value-column", self.value_column.is_some()),
             ("--ttl-column", self.ttl_column.is_some()),

@@ -33,10 +33,16 @@ pub struct Args {
     #[arg(long, default_value_t = 256, value_parser = parse_partitions)]
     partitions: u32,
     /// Number of replicas per partition.
-    #[arg(long, default_value_t = 3, value_parser = whole::<u8>)]
+    #[arg(long, alias = "rf", default_value_t = 3, value_parser = whole::<u8>)]
     replication_factor: u8,
     /// Virtual nodes (vnodes) per unit of node weight; used only with --policy random.
-    #[arg(long, default_value_t = 128, value_parser = whole::<u32>)]
+    #[arg(
+        long = "vnodes",
+        alias = "vnodes-per-node",
+        value_name = "VNODES",
+        default_value_t = 128,
+        value_parser = whole::<u32>
+    )]
     vnodes_per_node: u32,
     /// Placement policy: balanced or random.
     #[arg(long, default_value = "balanced", value_parser = parse_policy)]

@@ -31,7 +31,7 @@ enum Command {
     /// Show the current ring.
     Show {
         /// Also list the owners of each partition.
-        #[arg(long)]
+        #[arg(long = "owners", alias = "partitions")]
         partitions: bool,
     },
     /// Show the partition and owners of a key; keys with the same {tag} share a partition.

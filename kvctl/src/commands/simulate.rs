@@ -62,7 +62,7 @@ struct ReportArgs {
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Output file [default: standard output].
-    #[arg(long)]
+    #[arg(long = "output-file", alias = "file")]
     file: Option<PathBuf>,
 }
 
@@ -111,12 +111,12 @@ fn report(globals: &Globals, args: &ReportArgs) -> Result<(), Failure> {
     let small = format!("--nodes 6 --zones 3 --partitions 64 {draw}");
     let typed = [
         format!("balance {fleet}"),
-        format!("strategies --nodes {nodes} --partitions {partitions} --data 24TiB {draw}"),
+        format!("strategies --nodes {nodes} --partitions {partitions} --data-size 24TiB {draw}"),
         format!("change {fleet} --join"),
         format!("change {fleet} --fail n1"),
         format!("change {fleet} --lose-zone z1"),
         format!("change {small} --join"),
-        format!("hot-key {fleet} --dist uniform"),
+        format!("hot-key {fleet} --distribution uniform"),
         format!("cache --seed {seed}"),
     ];
     let studies: Result<Vec<Study>, Failure> =

@@ -29,7 +29,12 @@ enum Command {
         #[command(flatten)]
         allowed: Allowed,
         /// Lifetime of the token, such as 90d [default: no expiry].
-        #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
+        #[arg(
+            long = "ttl",
+            alias = "expires",
+            value_parser = parse_duration,
+            value_name = "DURATION"
+        )]
         expires: Option<Duration>,
     },
     /// List the tokens.

@@ -94,7 +94,7 @@ fn read_records(
             && args.values.is_none()
         {
             let reason = "only some records have the fields of an etcd or Consul export, whose values \
-                          are base64: pass --values text or --values base64";
+                          are base64: pass --value-encoding text or --value-encoding base64";
             return Err(Error::at(line, reason).into());
         }
         let is_leased = record.is_set(Role::Lease) || record.is_set(Role::Session);

@@ -149,7 +149,7 @@ impl Json {
             Some(bytes) if has_shape && is_text(&bytes) => Ok(true),
             Some(bytes) if !bytes.is_empty() => {
                 Err("the record has a field `flags`, so its value may be base64 from \
-                Consul, or text: pass --values base64 or --values text"
+                Consul, or text: pass --value-encoding base64 or --value-encoding text"
                     .to_owned())
             }
             Some(_) | None => Ok(false),

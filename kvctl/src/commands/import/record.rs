@@ -213,7 +213,7 @@ impl Record {
         match roles.map(|role| self.0.remove(&role).flatten()) {
             [Some(text), _] if is_encoded => decode(&text).map(Some).ok_or_else(|| {
                 let found = quoted(&text);
-                format!("the {name} {found} is not base64, as --values base64 and the fields of etcd and Consul require")
+                format!("the {name} {found} is not base64, as --value-encoding base64 and the fields of etcd and Consul require")
             }),
             // A table has an empty cell beside the base64.
             [text, Some(encoded)] if text.as_ref().is_none_or(Vec::is_empty) => {

@@ -126,7 +126,7 @@ pub struct StrategiesArgs {
     #[arg(long, default_value_t = 128, value_parser = whole::<u32>)]
     vnodes: u32,
     /// Total data size, such as 24TiB, to estimate how much data moves.
-    #[arg(long, value_parser = parse_amount)]
+    #[arg(long = "data-size", alias = "data", value_name = "SIZE", value_parser = parse_amount)]
     data: Option<u64>,
     #[command(flatten)]
     workload: WorkloadArgs,
@@ -171,7 +171,13 @@ impl HotKeyArgs {
 #[derive(Clone, Debug, clap::Args)]
 pub struct CacheArgs {
     /// Number of cache servers.
-    #[arg(long, default_value_t = 10, value_parser = within(2_u32, 1000))]
+    #[arg(
+        long = "nodes",
+        alias = "servers",
+        value_name = "NODES",
+        default_value_t = 10,
+        value_parser = within(2_u32, 1000)
+    )]
     servers: u32,
     /// Capacity of each server, in keys.
     #[arg(long, default_value_t = 20_000, value_parser = within(1_u32, 10_000_000))]
@@ -232,9 +238,9 @@ struct FleetArgs {
     /// Number of partitions, a power of two.
     #[arg(long, default_value_t = 4096, value_parser = whole::<u32>)]
     partitions: u32,
-    /// Replication factor: the number of replicas per partition.
-    #[arg(long, alias = "replication-factor", default_value_t = 3, value_parser = whole::<u8>)]
-    rf: u8,
+    /// Number of replicas per partition.
+    #[arg(long, alias = "rf", default_value_t = 3, value_parser = whole::<u8>)]
+    replication_factor: u8,
 }
 
 /// How tokens are handed out.
@@ -267,13 +273,25 @@ struct WorkloadArgs {
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Key and request distribution.
-    #[arg(long, value_enum, default_value_t = Dist::Uniform)]
+    #[arg(
+        long = "distribution",
+        alias = "dist",
+        value_name = "DISTRIBUTION",
+        value_enum,
+        default_value_t = Dist::Uniform
+    )]
     dist: Dist,
     /// Exponent of the Zipf distribution.
     #[arg(long, default_value_t = 0.99)]
     zipf_exponent: f64,
     /// Value size in bytes: N, lognormal:MEDIAN:SIGMA, or file:PATH with one size per line.
-    #[arg(long, default_value = "1024", value_parser = parse_sizes)]
+    #[arg(
+        long = "value-size",
+        alias = "sizes",
+        value_name = "VALUE_SIZE",
+        default_value = "1024",
+        value_parser = parse_sizes
+    )]
     sizes: Sizes,
     /// Read keys from a CSV file of `key,bytes,qps` instead of generating them.
     #[arg(long, value_name = "FILE", conflicts_with_all = MADE_UP)]
@@ -298,7 +316,7 @@ enum Dist {
 #[derive(Clone, Debug, clap::Args)]
 struct LiveArgs {
     /// Use the ring, key counts, sizes and request rates of the cluster at --endpoints.
-    #[arg(long, conflicts_with_all = ["nodes", "zones", "weights", "partitions", "rf", "input"])]
+    #[arg(long, conflicts_with_all = ["nodes", "zones", "weights", "partitions", "replication_factor", "input"])]
     from_cluster: bool,
 }
 
@@ -330,7 +348,7 @@ fn setup(
     workload: WorkloadArgs,
     live: LiveArgs,
 ) -> Result<Setup, Failure> {
-    let FleetArgs { nodes, zones, weights, partitions, rf: replication_factor } = fleet;
+    let FleetArgs { nodes, zones, weights, partitions, replication_factor } = fleet;
     let fleet = Fleet { nodes, zones, weights, partitions, replication_factor };
     let workload = Workload::from(workload);
     // A usage error should not wait for the cluster.
