@@ -1,9 +1,12 @@
 //! The command line. Each command's arguments stand with the command.
 
+mod help;
+
+use std::ffi::OsString;
 use std::future::Future;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::runtime::Builder;
 
 use crate::commands::{
@@ -15,6 +18,9 @@ use crate::commands::{
 use crate::exit::{Exit, Failure};
 use crate::globals::{Form, Globals};
 use crate::output::Format;
+
+#[cfg(test)]
+pub use help::GROUPS;
 
 /// Command-line client for ringkv clusters.
 #[derive(Debug, Parser)]
@@ -180,6 +186,16 @@ impl Cli {
     }
 }
 
+/// The definition of the command line, with the grouped help.
+pub fn command() -> clap::Command {
+    help::grouped(Cli::command())
+}
+
+/// Parses a command line, including the binary's name.
+pub fn parse(arguments: &[OsString]) -> Result<Cli, clap::Error> {
+    Cli::from_arg_matches(&command().try_get_matches_from(arguments)?)
+}
+
 /// One thread is enough for everything but backups, and the benchmark, which makes its own.
 fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     block_on_runtime(Builder::new_current_thread(), command)
@@ -209,7 +225,7 @@ pub fn help_on_missing_command(error: &clap::Error) -> Option<String> {
             let Some(ContextValue::String(path)) = error.get(ContextKind::InvalidSubcommand) else {
                 return None;
             };
-            let mut command = Cli::command();
+            let mut command = command();
             command.build();
             let mut names = path.split(' ').skip(1);
             let found =
@@ -270,13 +286,13 @@ mod tests {
     #[test]
     fn whoever_names_no_command_gets_the_help() {
         let bare: [(&[&str], &str); 4] = [
-            (&["kvctl"], "Add spare nodes"),
-            (&["kvctl", "--endpoints", "a:1"], "Add spare nodes"),
+            (&["kvctl"], "Key commands:"),
+            (&["kvctl", "--endpoints", "a:1"], "Key commands:"),
             (&["kvctl", "plan"], "Discard the staged changes"),
             (&["kvctl", "plan", "--timeout", "1s"], "Discard the staged changes"),
         ];
         for (arguments, want) in bare {
-            let error = Cli::try_parse_from(arguments).expect_err("no command");
+            let error = command().try_get_matches_from(arguments).expect_err("no command");
             let help = help_on_missing_command(&error).expect("help");
             assert!(help.contains(want) && help.contains("Usage: kvctl"), "{arguments:?}: {help}");
         }

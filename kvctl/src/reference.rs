@@ -5,7 +5,7 @@ use std::path::Path;
 
 use clap::{Arg, Command, CommandFactory};
 
-use crate::cli::Cli;
+use crate::cli::{Cli, GROUPS};
 
 const INTRODUCTION: &str = "\
 # kvctl reference
@@ -25,7 +25,14 @@ fn page() -> String {
     root.build();
     let mut page = INTRODUCTION.to_owned();
     page.push_str(&table(root.get_arguments().filter(|arg| arg.is_global_set())));
-    for command in root.get_subcommands() {
+    page.push_str("\n## Commands by task\n\n| Group | Commands |\n|---|---|\n");
+    for (heading, names) in GROUPS {
+        let links: Vec<String> =
+            names.iter().map(|name| format!("[`{name}`](#kvctl-{name})")).collect();
+        page.push_str(&format!("| {heading} | {} |\n", links.join(", ")));
+    }
+    for name in GROUPS.iter().flat_map(|(_, names)| names.iter()) {
+        let command = root.find_subcommand(name).expect("GROUPS lists only commands");
         describe(&mut page, &root, command, 2);
     }
     page

@@ -215,7 +215,7 @@ fn describe_command(command: &str, found: &mut Entries) -> anyhow::Result<()> {
         let mut words = line.split([' ', ',', '[']).filter(|word| !word.is_empty());
         match (indent, section) {
             (0, _) => section = line,
-            (2, "Commands:") => {
+            (2, _) if section == "Commands:" || section.ends_with(" commands:") => {
                 if let Some(name) = words.next().filter(|name| *name != "help") {
                     found.insert(format!("command {command} {name}"));
                     describe_command(&format!("{command} {name}"), found)?;
