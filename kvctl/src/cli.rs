@@ -1,5 +1,6 @@
 //! The command line. Each command's arguments stand with the command.
 
+mod guesses;
 mod help;
 
 use std::ffi::OsString;
@@ -9,6 +10,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::runtime::Builder;
 
+use self::guesses::Correction;
 use crate::commands::{
     backup, batch, bench, check, compact, completion, credentials, del, dev, drain, export, get,
     hot, import, init, join, limit, migrate, mirror, node, plan, put, read_only, recover, remove,
@@ -191,9 +193,29 @@ pub fn command() -> clap::Command {
     help::grouped(Cli::command())
 }
 
-/// Parses a command line, including the binary's name.
-pub fn parse(arguments: &[OsString]) -> Result<Cli, clap::Error> {
-    Cli::from_arg_matches(&command().try_get_matches_from(arguments)?)
+/// Why a command line does not run a command.
+#[derive(Debug)]
+pub enum ParseError {
+    /// The parser's error, or the help or version to print.
+    Clap(clap::Error),
+    /// A guessed command or flag, with a hint that names the right one.
+    Guess(Failure),
+}
+
+/// Parses a command line, including the binary's name. Accepts common synonyms of commands.
+pub fn parse(mut arguments: Vec<OsString>) -> Result<Cli, ParseError> {
+    // The loop ends because each rewrite replaces a guess with a real command or flag.
+    loop {
+        let error = match command().try_get_matches_from(&arguments) {
+            Ok(matches) => return Cli::from_arg_matches(&matches).map_err(ParseError::Clap),
+            Err(error) => error,
+        };
+        match guesses::correct(&Cli::command(), &arguments, &error) {
+            Some(Correction::Rewrite(rewritten)) => arguments = rewritten,
+            Some(Correction::Reject(failure)) => return Err(ParseError::Guess(failure)),
+            None => return Err(ParseError::Clap(error)),
+        }
+    }
 }
 
 /// One thread is enough for everything but backups, and the benchmark, which makes its own.

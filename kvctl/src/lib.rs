@@ -22,21 +22,22 @@ mod terminal;
 
 use std::process::ExitCode;
 
-use crate::cli::Cli;
+use crate::cli::{Cli, ParseError};
 use crate::exit::{Exit, Failure};
 
 /// Runs the command that this process was started with.
 pub fn main() -> ExitCode {
-    let cli = match cli::parse(&std::env::args_os().collect::<Vec<_>>()) {
+    let cli = match cli::parse(std::env::args_os().collect()) {
         Ok(cli) => cli,
-        Err(error) if error.use_stderr() => {
+        Err(ParseError::Guess(failure)) => return failure.report(),
+        Err(ParseError::Clap(error)) if error.use_stderr() => {
             let Some(help) = cli::help_on_missing_command(&error) else {
                 return Failure::usage(input::one_line(&error)).report();
             };
             output::note(help.trim_end());
             return ExitCode::from(Exit::Usage as u8);
         }
-        Err(error) => error.exit(),
+        Err(ParseError::Clap(error)) => error.exit(),
     };
     match cli.settle().and_then(Cli::run) {
         Ok(()) => ExitCode::SUCCESS,
