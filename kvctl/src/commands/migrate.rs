@@ -27,10 +27,13 @@ pub struct Args {
 enum Command {
     /// List recent plans.
     Ls,
-    /// Show a plan and its moves.
+    /// Show a plan and its moves. A large plan is summarised by stage.
     Show {
         /// Plan ID [default: the last plan].
         plan: Option<u64>,
+        /// List every move instead of a summary; `-o wide` also does.
+        #[arg(long, alias = "all")]
+        moves: bool,
     },
     /// Explain what a plan is waiting for and what to do about it.
     Why {
@@ -67,7 +70,7 @@ enum Command {
 pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     match args.command {
         Command::Ls => list::run(globals).await,
-        Command::Show { plan } => show::run(globals, plan).await,
+        Command::Show { plan, moves } => show::run(globals, plan, moves).await,
         Command::Why { partition, plan } => why::run(globals, partition, plan).await,
         Command::Watch { plan, wait } => {
             let plan = find(&globals.client(), plan).await?;

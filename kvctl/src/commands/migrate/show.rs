@@ -1,5 +1,7 @@
 //! `kvctl migrate show`: a plan with its moves.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use comfy_table::Cell;
 use kvapi::plans::{GateRecord, MoveRecord, MoveStage, PlanPhase, PlanRecord, SignalsRecord};
 
@@ -9,8 +11,15 @@ use crate::exit::Failure;
 use crate::globals::Globals;
 use crate::output::{self, Format, bytes, entry, note, span, utc};
 
+/// A plan with more moves is summarised, so that the output fits on a screen.
+const MOVES_LISTED_MAX: usize = 12;
+/// Number of rows in a summary for moves with the same stage, target and problem.
+const SIMILAR_MOVES_MAX: usize = 5;
+/// A longer list of node names is replaced by a count.
+const NAMES_WIDTH_MAX: usize = 22;
+
 /// Runs the command.
-pub async fn run(globals: &Globals, id: Option<u64>) -> Result<(), Failure> {
+pub async fn run(globals: &Globals, id: Option<u64>, lists_all: bool) -> Result<(), Failure> {
     let plan = find(&globals.client(), id).await?;
     if globals.output == Format::Json {
         return output::json(&plan);
@@ -18,6 +27,9 @@ pub async fn run(globals: &Globals, id: Option<u64>) -> Result<(), Failure> {
     output::text(&summary(&plan))?;
     if globals.is_wide() {
         return output::text(&all_columns(&plan.moves));
+    }
+    if !lists_all && plan.moves.len() > MOVES_LISTED_MAX {
+        return summarise_moves(globals, &plan);
     }
     let columns = ["partition", "from", "to", "stage", "progress", "eta"];
     let rows = plan.moves.iter().map(|it| {
@@ -27,6 +39,81 @@ pub async fn run(globals: &Globals, id: Option<u64>) -> Result<(), Failure> {
     output::text(&globals.table(&columns, rows.collect()))?;
     note("`kvctl migrate why` explains waiting moves; `-o wide` shows all columns.");
     Ok(())
+}
+
+/// Prints a row for each stage, then the moves that have a problem or are transferring data.
+fn summarise_moves(globals: &Globals, plan: &PlanRecord) -> Result<(), Failure> {
+    let columns = ["stage", "moves", "from", "to", "transferred"];
+    output::text(&globals.table(&columns, stage_rows(&plan.moves)))?;
+    let (listed, omitted) = notable_moves(&plan.moves);
+    if !listed.is_empty() {
+        let columns = ["partition", "from", "to", "stage", "progress", "eta", "note"];
+        let rows = listed.into_iter().map(|it| {
+            let details = [Cell::new(part_copied(it)), left(it), Cell::new(remark(it))];
+            place(it).into_iter().chain(details).collect::<Vec<_>>()
+        });
+        output::text(&format!("\n{}", globals.text_table(&columns, rows.collect())))?;
+    }
+    if omitted > 0 {
+        output::text(&format!("and {}\n", output::count(omitted, "similar move")))?;
+    }
+    note(&format!("`kvctl migrate show {} --moves` lists every move.", plan.id));
+    note("`kvctl migrate why` explains waiting moves; `-o wide` shows all columns.");
+    Ok(())
+}
+
+fn stage_rows(moves: &[MoveRecord]) -> Vec<Vec<Cell>> {
+    let mut stages: BTreeMap<MoveStage, Vec<&MoveRecord>> = BTreeMap::new();
+    for moved in moves {
+        stages.entry(moved.stage).or_default().push(moved);
+    }
+    let rows = stages.into_iter().map(|(stage, moves)| {
+        let done = moves.iter().map(|it| it.bytes_done).fold(0, u64::saturating_add);
+        vec![
+            Cell::new(stage.to_string()),
+            Cell::new(moves.len()),
+            Cell::new(node_names(moves.iter().filter_map(|it| it.lose.as_deref()).collect())),
+            Cell::new(node_names(moves.iter().filter_map(|it| it.gain.as_deref()).collect())),
+            Cell::new(bytes(done)),
+        ]
+    });
+    rows.collect()
+}
+
+fn node_names(names: BTreeSet<&str>) -> String {
+    let list = names.iter().copied().collect::<Vec<_>>().join(", ");
+    match names.len() {
+        0 => "-".to_owned(),
+        count if count > 1 && list.len() > NAMES_WIDTH_MAX => format!("{count} nodes"),
+        _ => list,
+    }
+}
+
+/// The moves to list in a summary, problems first, and the number of similar moves that are omitted.
+fn notable_moves(moves: &[MoveRecord]) -> (Vec<&MoveRecord>, u64) {
+    let problems = moves.iter().filter(|it| needs_attention(it));
+    let transfers =
+        moves.iter().filter(|it| it.stage == MoveStage::Copying && !needs_attention(it));
+    let mut counts = BTreeMap::new();
+    let (mut listed, mut omitted) = (Vec::new(), 0);
+    for moved in problems.chain(transfers) {
+        let problem = (&moved.reason, &moved.last_error, moved.lacks_majority, moved.residue);
+        let count = counts.entry((moved.stage, &moved.gain, problem)).or_insert(0_usize);
+        *count += 1;
+        match *count <= SIMILAR_MOVES_MAX {
+            true => listed.push(moved),
+            false => omitted += 1,
+        }
+    }
+    (listed, omitted)
+}
+
+fn needs_attention(moved: &MoveRecord) -> bool {
+    matches!(moved.stage, MoveStage::Blocked | MoveStage::Aborted)
+        || moved.lacks_majority
+        || moved.residue
+        || moved.retry_at.is_some()
+        || (moved.failures > 0 && !moved.is_serving())
 }
 
 fn all_columns(moves: &[MoveRecord]) -> String {
@@ -188,4 +275,63 @@ fn signals_in_words(signals: &SignalsRecord) -> String {
         open.push(format!("clients to use the new ring ({percent:.1}% of requests are misrouted)"));
     }
     format!("waiting for {}", open.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// 384 moves in one stage, from n1, n2 and n3 to n4.
+    fn moves(stage: MoveStage) -> Vec<MoveRecord> {
+        let record = |number: u32| {
+            json!({
+                "number": number, "partition": number, "stage": stage, "step": stage,
+                "gain": "n4", "lose": format!("n{}", number % 3 + 1), "since": 0,
+                "bytes_done": 1024, "bytes_total": 1024, "bytes_per_second": 0,
+                "failures": 0, "residue": false,
+            })
+        };
+        (0..384).map(|number| serde_json::from_value(record(number)).unwrap()).collect()
+    }
+
+    fn notable(moves: &[MoveRecord]) -> (Vec<u32>, u64) {
+        let (listed, omitted) = notable_moves(moves);
+        (listed.iter().map(|it| it.number).collect(), omitted)
+    }
+
+    #[test]
+    fn moves_in_the_same_stage_share_a_row() {
+        let moves = moves(MoveStage::Serving);
+        let rows = stage_rows(&moves);
+        assert_eq!(rows.len(), 1);
+        let row: Vec<String> = rows[0].iter().map(Cell::content).collect();
+        assert_eq!(row, ["serving", "384", "n1, n2, n3", "n4", "384.00 KiB"]);
+        assert_eq!(notable(&moves), (vec![], 0));
+    }
+
+    #[test]
+    fn problems_are_listed_before_transfers() {
+        let mut moves = moves(MoveStage::Pending);
+        moves[1].stage = MoveStage::Copying;
+        moves[100].stage = MoveStage::Blocked;
+        moves[200].failures = 1;
+        moves[300].lacks_majority = true;
+        assert_eq!(notable(&moves), (vec![100, 200, 300, 1], 0));
+    }
+
+    #[test]
+    fn a_frequent_problem_does_not_hide_a_rare_problem() {
+        let mut moves = moves(MoveStage::Blocked);
+        moves[383].reason = Some("the source is down".to_owned());
+        assert_eq!(notable(&moves), (vec![0, 1, 2, 3, 4, 383], 378));
+    }
+
+    #[test]
+    fn a_long_list_of_nodes_becomes_a_count() {
+        assert_eq!(node_names(BTreeSet::new()), "-");
+        assert_eq!(node_names(["storage-eu-west-1a-017"].into()), "storage-eu-west-1a-017");
+        assert_eq!(node_names(["storage-eu-west-1a-017", "n2"].into()), "2 nodes");
+    }
 }
