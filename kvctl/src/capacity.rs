@@ -1,6 +1,8 @@
 //! How large a cluster can grow with its number of partitions.
 
-use crate::output::bytes;
+use placement::PartitionBits;
+
+use crate::output::{bytes, count};
 
 /// With fewer partitions per node, data and leaders spread unevenly.
 const PARTITIONS_PER_NODE: u32 = 30;
@@ -11,11 +13,44 @@ const SMALL_CLUSTER: u32 = 8;
 /// Even one partition uses so many nodes.
 const REPLICAS: u32 = 3;
 
-fn limits(partitions: u32) -> (u32, u64) {
+/// The default number of partitions, and the fewest that [`choose`] returns.
+pub const PARTITIONS_DEFAULT: u32 = PartitionBits::DEFAULT.count();
+/// The most partitions that a cluster can have.
+pub const PARTITIONS_MAX: u32 = 1 << PartitionBits::MAX;
+/// The flags with which `kvctl init` chooses the number of partitions.
+pub const PLANNING_FLAGS: &str = "`kvctl init --planned-nodes` or `--planned-data-size`";
+
+/// The most nodes and bytes of data, not counting replicas, that a number of partitions suits.
+pub fn limits(partitions: u32) -> (u32, u64) {
     (
         (partitions / PARTITIONS_PER_NODE).max(partitions.clamp(REPLICAS, SMALL_CLUSTER)),
         u64::from(partitions) * PARTITION_BYTES_MAX,
     )
+}
+
+/// The number of partitions for a cluster of this size, as in the table in `docs/sizing.md`.
+pub fn choose(nodes: u32, data_bytes: u64) -> u32 {
+    let mut counts = (PartitionBits::DEFAULT.get()..PartitionBits::MAX).map(|bits| 1_u32 << bits);
+    let found = counts.find(|partitions| {
+        let (nodes_max, bytes_max) = limits(*partitions);
+        nodes <= nodes_max && data_bytes <= bytes_max
+    });
+    found.unwrap_or(PARTITIONS_MAX)
+}
+
+/// Says how many partitions [`choose`] returns, and why.
+pub fn explain_choice(nodes: u32, data_bytes: Option<u64>) -> String {
+    let partitions = choose(nodes, data_bytes.unwrap_or(0));
+    let data = data_bytes.map(|it| format!(" and {} of data", bytes(it))).unwrap_or_default();
+    let reason = match partitions {
+        PARTITIONS_DEFAULT => "the minimum is enough".to_owned(),
+        _ => format!(
+            "it is the smallest power of two with at least {PARTITIONS_PER_NODE} partitions per \
+             node and at most {} GiB per partition",
+            PARTITION_BYTES_MAX >> 30
+        ),
+    };
+    format!("Chose {partitions} partitions for {}{data}: {reason}.", count(nodes, "node"))
 }
 
 /// What so many partitions are enough for.
@@ -33,7 +68,7 @@ pub fn outgrown(partitions: u32, nodes: usize, data_bytes: u64) -> Option<String
     (nodes > nodes_max as usize || data_bytes > bytes_max).then(|| {
         format!(
             "{}, but the cluster has {nodes} nodes and {}: move to a cluster with more partitions \
-             with `kvctl mirror`",
+             with `kvctl mirror`, and size that cluster with {PLANNING_FLAGS}",
             describe(partitions),
             bytes(data_bytes)
         )
@@ -43,6 +78,27 @@ pub fn outgrown(partitions: u32, nodes: usize, data_bytes: u64) -> Option<String
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_choice_follows_the_table_in_the_sizing_guide() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/sizing.md");
+        let page = std::fs::read_to_string(path).unwrap();
+        let mut expected = PARTITIONS_DEFAULT;
+        let (mut nodes_min, mut bytes_min) = (1, 1);
+        for row in page.lines().filter(|line| line.starts_with("| up to ")) {
+            let numbers: Vec<f64> = row.split(' ').filter_map(|word| word.parse().ok()).collect();
+            let [tebibytes, nodes, partitions] = numbers[..] else { panic!("{row}") };
+            let (nodes_max, bytes_max) = (nodes as u32, ((tebibytes * 1024.0) as u64) << 30);
+            assert_eq!(partitions as u32, expected, "{row}");
+            assert_eq!(limits(expected), (nodes_max, bytes_max), "{row}");
+            for (nodes, data) in [(nodes_min, 0), (1, bytes_min), (nodes_max, bytes_max)] {
+                assert_eq!(choose(nodes, data), expected, "{nodes} nodes, {data} bytes");
+            }
+            (expected, nodes_min, bytes_min) = (expected * 2, nodes_max + 1, bytes_max + 1);
+        }
+        assert_eq!(expected, PARTITIONS_MAX * 2, "the table must end at the maximum");
+        assert_eq!(choose(u32::MAX, u64::MAX), PARTITIONS_MAX);
+    }
 
     #[test]
     fn a_cluster_outgrows_its_partitions_by_nodes_or_by_data() {

@@ -11,11 +11,14 @@ use crate::commands::migrate::throttle;
 use crate::credentials::Credentials;
 use crate::exit::{Exit, Failure};
 use crate::globals::Globals;
-use crate::input::{trimmed, whole};
+use crate::input::{parse_amount, trimmed, whole, within};
 use crate::output::{self, Format};
 
 /// Pause between two looks at a cluster whose partitions elect their first leaders.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// A smaller planned data size probably lacks its unit.
+const PLANNED_BYTES_MIN: u64 = 1 << 20;
 
 /// Arguments of `init`.
 #[derive(Debug, clap::Args)]
@@ -29,9 +32,8 @@ pub struct Args {
         value_name = "ADDRESSES"
     )]
     founders: Vec<String>,
-    /// Number of partitions, a power of two; cannot be changed later.
-    #[arg(long, default_value_t = 256, value_parser = parse_partitions)]
-    partitions: u32,
+    #[command(flatten)]
+    sizing: Sizing,
     /// Number of replicas per partition.
     #[arg(long, alias = "rf", default_value_t = 3, value_parser = whole::<u8>)]
     replication_factor: u8,
@@ -40,12 +42,13 @@ pub struct Args {
         long = "vnodes",
         alias = "vnodes-per-node",
         value_name = "VNODES",
+        hide_short_help = true,
         default_value_t = 128,
         value_parser = whole::<u32>
     )]
     vnodes_per_node: u32,
     /// Placement policy: balanced or random.
-    #[arg(long, default_value = "balanced", value_parser = parse_policy)]
+    #[arg(long, default_value = "balanced", hide_short_help = true, value_parser = parse_policy)]
     policy: TokenPolicy,
     /// How long a replica waits for its leader before it starts an election, from 800ms to 20s. Raise
     /// it for slow disks or distant zones [default: 800ms].
@@ -57,6 +60,39 @@ pub struct Args {
     /// Skip the confirmation prompt that appears if there are fewer nodes than replicas.
     #[arg(long)]
     yes: bool,
+}
+
+/// The flags that determine the number of partitions.
+#[derive(Clone, Copy, Debug, clap::Args)]
+struct Sizing {
+    /// Largest number of nodes that you plan for; chooses the number of partitions.
+    #[arg(long, value_name = "N", value_parser = parse_planned_nodes)]
+    planned_nodes: Option<u32>,
+    /// Largest data size that you plan for, before replication, such as 10TiB; chooses the number of
+    /// partitions.
+    #[arg(long, value_name = "SIZE", value_parser = parse_planned_data_size)]
+    planned_data_size: Option<u64>,
+    /// Number of partitions, a power of two; cannot be changed later [default: 256, or enough for
+    /// the planned size].
+    #[arg(
+        long,
+        value_parser = parse_partitions,
+        conflicts_with_all = ["planned_nodes", "planned_data_size"]
+    )]
+    partitions: Option<u32>,
+}
+
+impl Sizing {
+    /// The number of partitions, and the explanation if it was chosen from a planned size.
+    fn resolve(self, initial_nodes: usize) -> (u32, Option<String>) {
+        if self.planned_nodes.is_none() && self.planned_data_size.is_none() {
+            return (self.partitions.unwrap_or(capacity::PARTITIONS_DEFAULT), None);
+        }
+        let initial_nodes = u32::try_from(initial_nodes).unwrap_or(u32::MAX);
+        let nodes = self.planned_nodes.unwrap_or(0).max(initial_nodes);
+        let partitions = capacity::choose(nodes, self.planned_data_size.unwrap_or(0));
+        (partitions, Some(capacity::explain_choice(nodes, self.planned_data_size)))
+    }
 }
 
 /// Runs the command.
@@ -76,8 +112,9 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
         );
         output::confirm_if_interactive(&warning, args.yes)?;
     }
+    let (partitions, explanation) = args.sizing.resolve(founders.len());
     let request = InitRequest {
-        partitions: args.partitions,
+        partitions,
         replication_factor: args.replication_factor,
         vnodes_per_node: args.vnodes_per_node,
         policy: args.policy,
@@ -105,7 +142,10 @@ pub async fn run(globals: &Globals, args: Args) -> Result<(), Failure> {
     if let Some(warning) = zone_warning(&answer.redundancy, copies) {
         output::note(&warning);
     }
-    output::note(&format!("note: {}", capacity::describe(args.partitions)));
+    if let Some(explanation) = explanation {
+        output::note(&explanation);
+    }
+    output::note(&capacity_note(partitions, answer.nodes.len()));
     match globals.output {
         Format::Json => output::json(&answer),
         Format::Table => {
@@ -180,6 +220,38 @@ fn zone_warning(redundancy: &RedundancyStatus, copies: usize) -> Option<String> 
     ))
 }
 
+/// Says how far the cluster can grow, or warns that it already has too many nodes.
+fn capacity_note(partitions: u32, nodes: usize) -> String {
+    let suits = capacity::describe(partitions);
+    match capacity::outgrown(partitions, nodes, 0) {
+        None => format!("note: {suits}"),
+        Some(_) => format!(
+            "warning: {suits}, but the cluster has {nodes} nodes. The partition count cannot be \
+             changed: before you write data, restart the nodes with empty data directories and \
+             use {}",
+            capacity::PLANNING_FLAGS
+        ),
+    }
+}
+
+fn parse_planned_nodes(text: &str) -> Result<u32, String> {
+    let (nodes_max, _) = capacity::limits(capacity::PARTITIONS_MAX);
+    within(1, nodes_max)(text)
+}
+
+fn parse_planned_data_size(text: &str) -> Result<u64, String> {
+    let (_, bytes_max) = capacity::limits(capacity::PARTITIONS_MAX);
+    match parse_amount(text)? {
+        ..PLANNED_BYTES_MIN => Err("expected at least 1MiB: add a unit, as in 500GiB".to_owned()),
+        size if size > bytes_max => Err(format!(
+            "expected at most {}TiB, which needs the maximum of {} partitions",
+            bytes_max >> 40,
+            capacity::PARTITIONS_MAX
+        )),
+        size => Ok(size),
+    }
+}
+
 /// A power of two that a cluster can have.
 pub fn parse_partitions(text: &str) -> Result<u32, String> {
     let count = whole(text)?;
@@ -198,7 +270,71 @@ pub fn parse_policy(text: &str) -> Result<TokenPolicy, String> {
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
     use super::*;
+    use crate::input::one_line;
+
+    #[derive(Debug, Parser)]
+    struct Init {
+        #[command(flatten)]
+        args: Args,
+    }
+
+    fn resolve(flags: &str, initial_nodes: usize) -> Result<(u32, Option<String>), String> {
+        let arguments = std::iter::once("init").chain(flags.split_whitespace());
+        let init = Init::try_parse_from(arguments).map_err(|error| one_line(&error))?;
+        Ok(init.args.sizing.resolve(initial_nodes))
+    }
+
+    #[test]
+    fn the_planned_size_chooses_the_partitions() {
+        assert_eq!(resolve("", 12), Ok((256, None)));
+        assert_eq!(resolve("--partitions 16", 3), Ok((16, None)));
+        for (flags, initial_nodes, expected, reason) in [
+            ("--planned-nodes 1", 1, 256, "1 node: the minimum"),
+            ("--planned-nodes 30", 3, 1024, "30 nodes: it is the smallest"),
+            ("--planned-nodes 3", 12, 512, "12 nodes: "),
+            ("--planned-data-size 40TiB", 3, 4096, "3 nodes and 40.00 TiB of data: "),
+            ("--planned-nodes 100 --planned-data-size 1TiB", 3, 4096, "100 nodes and 1.00 TiB"),
+        ] {
+            let (partitions, explanation) = resolve(flags, initial_nodes).expect(flags);
+            assert_eq!(partitions, expected, "{flags}");
+            let explanation = explanation.expect(flags);
+            let start = format!("Chose {expected} partitions for {reason}");
+            assert!(explanation.starts_with(&start), "{explanation}");
+        }
+    }
+
+    #[test]
+    fn invalid_or_conflicting_sizes_are_rejected() {
+        for (flags, expected) in [
+            ("--planned-nodes 0", "from 1 to 2184"),
+            ("--planned-nodes 2185", "from 1 to 2184"),
+            ("--planned-nodes a:1,b:1", "expected a whole number"),
+            ("--planned-data-size 500", "add a unit"),
+            ("--planned-data-size 641TiB", "at most 640TiB"),
+            ("--planned-data-size large", "expected a size"),
+            ("--partitions 256 --planned-nodes 9", "cannot be used with"),
+            ("--planned-data-size 1TiB --partitions 256", "cannot be used with"),
+        ] {
+            let error = resolve(flags, 3).expect_err(flags);
+            assert!(error.contains(expected), "{flags}: {error}");
+        }
+    }
+
+    #[test]
+    fn the_warning_about_too_many_nodes_names_the_planning_flags() {
+        assert!(capacity_note(256, 8).starts_with("note: "));
+        let warning = capacity_note(256, 9);
+        assert!(warning.starts_with("warning: "), "{warning}");
+        for text in [warning, capacity::outgrown(256, 9, 0).unwrap()] {
+            assert!(
+                text.contains("--planned-nodes") && text.contains("--planned-data-size"),
+                "{text}"
+            );
+        }
+    }
 
     #[test]
     fn zones_that_hold_several_copies_are_shouted_about() {
