@@ -4,11 +4,12 @@ use std::ffi::OsString;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use super::declare::{Config, KEYS, Key, Source};
 use super::error::ConfigError;
+use super::help;
 use super::machine::Machine;
 use super::value::{Setting, Shape};
 
@@ -58,6 +59,16 @@ pub fn load(
         Ok(matches) => matches,
         Err(error) => return usage(&error),
     };
+    let words: Vec<&str> =
+        matches.get_many::<String>("words").into_iter().flatten().map(String::as_str).collect();
+    match words[..] {
+        [] | ["start" | "run" | "serve" | "server"] => {}
+        ["version"] => return Ok(Invocation::Print(command(machine).render_version())),
+        ["help"] => return Ok(Invocation::Print(command(machine).render_long_help().to_string())),
+        ["start" | "run" | "serve" | "server" | "version" | "help", word, ..] | [word, ..] => {
+            return Err(ConfigError::Usage { reason: help::unexpected_word(word) });
+        }
+    }
     let environment = |name: &str| environment(name).filter(|value| !value.is_empty());
     let file = matches.get_one::<String>("config").map(PathBuf::from);
     let file = file.or_else(|| environment("KVNODE_CONFIG").map(PathBuf::from));
@@ -100,12 +111,15 @@ fn expand_home(
     Ok(())
 }
 
-fn command(machine: &Machine) -> Command {
+pub(super) fn command(machine: &Machine) -> Command {
     let version = env!("CARGO_PKG_VERSION");
     let mut command = Command::new("kvnode")
         .about("Run a ringkv storage node")
         .version(version)
-        .after_help(AFTER_HELP)
+        .after_help(help::AFTER_SHORT_HELP)
+        .after_long_help(AFTER_HELP)
+        // Collects guessed commands, such as `version`, in any position among the flags.
+        .arg(Arg::new("words").action(ArgAction::Append).hide(true))
         .arg(Arg::new("config").long("config").value_name("FILE").help("Configuration file (TOML)"))
         .arg(
             Arg::new("print-config")
@@ -113,15 +127,23 @@ fn command(machine: &Machine) -> Command {
                 .action(ArgAction::SetTrue)
                 .help("Print the effective configuration as TOML and exit"),
         );
-    for (key, default) in Config::defaults(machine).values() {
-        let help = match default.as_ref().and_then(shown) {
+    let mut settings = Config::defaults(machine).values();
+    settings.sort_by_key(|(key, _)| help::position(key.name));
+    for (key, default) in settings {
+        let default = match default.as_ref().and_then(shown) {
             // A default that depends on the machine is described by its rule.
-            Some(default) if !key.has_derived_default() => {
-                format!("{} [default: {default}]", key.help.trim())
-            }
-            Some(_) | None => key.help.trim().to_owned(),
+            Some(default) if !key.has_derived_default() => format!(" [default: {default}]"),
+            Some(_) | None => String::new(),
         };
-        command = command.arg(argument(key.name, key.shape).help(help));
+        let mut setting =
+            argument(key.name, key.shape).long_help(format!("{}{default}", key.help.trim()));
+        if let Some(heading) = help::heading(key.name) {
+            setting = setting.help_heading(heading);
+        }
+        command = command.arg(match help::summary(key.name) {
+            Some(summary) => setting.help(format!("{summary}{default}")),
+            None => setting.hide_short_help(true),
+        });
         // An argument of its own rather than an alias of clap, so that errors name the flag that was given.
         if let Some(alias) = key.alias {
             command = command.arg(argument(alias, key.shape).hide(true));
@@ -172,7 +194,12 @@ fn usage(error: &clap::Error) -> Result<Invocation, ConfigError> {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => Ok(Invocation::Print(text)),
         _ => {
             let line = text.lines().next().unwrap_or_default();
-            let reason = line.strip_prefix("error: ").unwrap_or(line).to_owned();
+            let mut reason = line.strip_prefix("error: ").unwrap_or(line).to_owned();
+            if let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg)
+                && let Some(hint) = help::flag_hint(flag)
+            {
+                reason.push_str(&format!(": use {hint}"));
+            }
             Err(ConfigError::Usage { reason })
         }
     }

@@ -8,6 +8,7 @@
 mod declare;
 mod descriptors;
 mod error;
+mod help;
 mod load;
 mod machine;
 mod minimums;

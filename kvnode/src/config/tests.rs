@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::*;
 
 mod aliases;
+mod help;
 mod machine;
 mod minimums;
 mod reference;
