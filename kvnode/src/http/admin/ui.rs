@@ -11,7 +11,7 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Redirect, Response};
 use http::header::{
     CACHE_CONTROL, CONTENT_LENGTH, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HeaderMap, HeaderName,
-    HeaderValue, REFERRER_POLICY, RETRY_AFTER, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
+    HeaderValue, LOCATION, REFERRER_POLICY, RETRY_AFTER, WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{Method, StatusCode};
 use kvapi::{KEY_BYTES_MAX, Problem, ProblemCode};
@@ -82,6 +82,8 @@ pub fn need_of(method: &Method, path: &str) -> Option<Need<'static>> {
     let is_look = matches!(*method, Method::GET | Method::HEAD);
     match path {
         STYLE_PATH | SCRIPT_PATH => Some(Need::Nothing),
+        // A browser prompts for a token only after it has followed the redirect.
+        "/" if is_look => Some(Need::Nothing),
         _ if is_look && is_page(path) => Some(Need::View),
         _ => None,
     }
@@ -90,6 +92,12 @@ pub fn need_of(method: &Method, path: &str) -> Option<Need<'static>> {
 /// Whether a path is one of the page's, where browsers show tokens in their own way.
 pub fn is_page(path: &str) -> bool {
     path == "/ui" || path.starts_with(PAGE_PATH)
+}
+
+/// Redirects `/` to the web UI. The redirect is temporary, so that browsers do not cache it for a reused address.
+pub async fn root() -> Response {
+    let text = "The web UI is at /ui/, and the API is described at /openapi.json.\n";
+    (StatusCode::TEMPORARY_REDIRECT, [(LOCATION, PAGE_PATH)], text).into_response()
 }
 
 /// Where people forget the slash.

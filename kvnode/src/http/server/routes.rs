@@ -51,6 +51,7 @@ struct KeyCalls;
 pub fn router(app: Arc<App>) -> Router {
     let (router, api) = calls(Arc::clone(&app));
     let page = Router::new()
+        .route("/", get(ui::root))
         .route("/ui", get(ui::redirect))
         .route(ui::PAGE_PATH, get(ui::page))
         .route(ui::LIVE_PATH, get(ui::live))

@@ -46,6 +46,14 @@ async fn the_page_says_what_the_calls_say() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_root_redirects_to_the_web_ui() {
+    let server = TestServer::start(Fake::uninitialised(), ClientLimits::default()).await;
+    let (answer, body) = get(&server, "/").await;
+    assert_eq!((answer.status, answer.header("location")), (307, Some("/ui/")));
+    assert!(body.contains("/ui/"), "{body}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn whatever_is_refused_is_told_as_a_page() {
     let server = TestServer::start(Fake::uninitialised(), ClientLimits::default()).await;
     for (path, status, text) in [

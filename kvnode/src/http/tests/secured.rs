@@ -206,6 +206,8 @@ async fn a_browser_logs_in_to_look_and_to_do_nothing_else() {
         assert!(answer.contains("id=\"page\""), "{answer}");
     }
     assert_eq!(secured.ask(None, "GET /ui/style.css", "").await.0, 200);
+    assert_eq!(secured.ask(None, "GET /", "").await.0, 307);
+    assert_eq!(secured.browse("view", "GET /").await.0, 307);
     for (token, request, wanted) in [
         ("view", "GET /ui/", 200),
         ("view", "GET /ui/live?key=a", 200),
