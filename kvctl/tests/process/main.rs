@@ -8,6 +8,7 @@ mod compact;
 mod confirmation;
 mod dev;
 mod fake;
+mod first_steps;
 mod plans;
 mod scrub;
 mod simulate;
