@@ -1,11 +1,16 @@
 //! The command line. Each command's arguments stand with the command.
 
+mod guesses;
+mod help;
+
+use std::ffi::OsString;
 use std::future::Future;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use tokio::runtime::Builder;
 
+use self::guesses::Correction;
 use crate::commands::{
     backup, batch, bench, check, compact, completion, credentials, del, dev, drain, export, get,
     hot, import, init, join, limit, migrate, mirror, node, plan, put, read_only, recover, remove,
@@ -15,6 +20,9 @@ use crate::commands::{
 use crate::exit::{Exit, Failure};
 use crate::globals::{Form, Globals};
 use crate::output::Format;
+
+#[cfg(test)]
+pub use help::GROUPS;
 
 /// Command-line client for ringkv clusters.
 #[derive(Debug, Parser)]
@@ -180,6 +188,36 @@ impl Cli {
     }
 }
 
+/// The definition of the command line, with the grouped help.
+pub fn command() -> clap::Command {
+    help::grouped(Cli::command())
+}
+
+/// Why a command line does not run a command.
+#[derive(Debug)]
+pub enum ParseError {
+    /// The parser's error, or the help or version to print.
+    Clap(clap::Error),
+    /// A guessed command or flag, with a hint that names the right one.
+    Guess(Failure),
+}
+
+/// Parses a command line, including the binary's name. Accepts common synonyms of commands.
+pub fn parse(mut arguments: Vec<OsString>) -> Result<Cli, ParseError> {
+    // The loop ends because each rewrite replaces a guess with a real command or flag.
+    loop {
+        let error = match command().try_get_matches_from(&arguments) {
+            Ok(matches) => return Cli::from_arg_matches(&matches).map_err(ParseError::Clap),
+            Err(error) => error,
+        };
+        match guesses::correct(&Cli::command(), &arguments, &error) {
+            Some(Correction::Rewrite(rewritten)) => arguments = rewritten,
+            Some(Correction::Reject(failure)) => return Err(ParseError::Guess(failure)),
+            None => return Err(ParseError::Clap(error)),
+        }
+    }
+}
+
 /// One thread is enough for everything but backups, and the benchmark, which makes its own.
 fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     block_on_runtime(Builder::new_current_thread(), command)
@@ -209,7 +247,7 @@ pub fn help_on_missing_command(error: &clap::Error) -> Option<String> {
             let Some(ContextValue::String(path)) = error.get(ContextKind::InvalidSubcommand) else {
                 return None;
             };
-            let mut command = Cli::command();
+            let mut command = command();
             command.build();
             let mut names = path.split(' ').skip(1);
             let found =
@@ -239,6 +277,24 @@ mod tests {
             ("init --initial-nodes a:1", "init --founders a:1"),
             ("credentials renew --new-ca", "credentials renew --new-authority"),
             ("credentials renew --retire-ca", "credentials renew --retire-authority"),
+            ("backup create d --bytes-per-second 2MiB", "backup create d --rate 2MiB"),
+            ("restore d --bytes-per-second 2MiB", "restore d --rate 2MiB"),
+            ("mirror a b --bytes-per-second 2MiB", "mirror a b --rate 2MiB"),
+            ("init --replication-factor 5", "init --rf 5"),
+            ("init --vnodes 7", "init --vnodes-per-node 7"),
+            ("ring diff --replication-factor 5", "ring diff --rf 5"),
+            ("ring diff --vnodes 7", "ring diff --vnodes-per-node 7"),
+            ("ring diff --data-size 1TiB", "ring diff --bytes 1TiB"),
+            ("ring show --owners", "ring show --partitions"),
+            ("simulate balance --replication-factor 5", "simulate balance --rf 5"),
+            ("simulate balance --distribution zipf", "simulate balance --dist zipf"),
+            ("simulate balance --value-size 7", "simulate balance --sizes 7"),
+            ("simulate strategies --data-size 1TiB", "simulate strategies --data 1TiB"),
+            ("simulate cache --nodes 7", "simulate cache --servers 7"),
+            ("simulate report --output-file f", "simulate report --file f"),
+            ("bench --prefix p", "bench --key-prefix p"),
+            ("token create t --admin --ttl 1h", "token create t --admin --expires 1h"),
+            ("import f --value-encoding text", "import f --values text"),
         ];
         let parsed = |line: &str| {
             let arguments = std::iter::once("kvctl").chain(line.split(' '));
@@ -252,13 +308,13 @@ mod tests {
     #[test]
     fn whoever_names_no_command_gets_the_help() {
         let bare: [(&[&str], &str); 4] = [
-            (&["kvctl"], "Add spare nodes"),
-            (&["kvctl", "--endpoints", "a:1"], "Add spare nodes"),
+            (&["kvctl"], "Key commands:"),
+            (&["kvctl", "--endpoints", "a:1"], "Key commands:"),
             (&["kvctl", "plan"], "Discard the staged changes"),
             (&["kvctl", "plan", "--timeout", "1s"], "Discard the staged changes"),
         ];
         for (arguments, want) in bare {
-            let error = Cli::try_parse_from(arguments).expect_err("no command");
+            let error = command().try_get_matches_from(arguments).expect_err("no command");
             let help = help_on_missing_command(&error).expect("help");
             assert!(help.contains(want) && help.contains("Usage: kvctl"), "{arguments:?}: {help}");
         }
