@@ -30,7 +30,8 @@ pub fn limits(partitions: u32) -> (u32, u64) {
 
 /// The number of partitions for a cluster of this size, as in the table in `docs/sizing.md`.
 pub fn choose(nodes: u32, data_bytes: u64) -> u32 {
-    let mut counts = (PartitionBits::DEFAULT.get()..PartitionBits::MAX).map(|bits| 1_u32 << bits);
+    let rows = (PartitionBits::DEFAULT.get()..PartitionBits::MAX).step_by(2);
+    let mut counts = rows.map(|bits| 1_u32 << bits);
     let found = counts.find(|partitions| {
         let (nodes_max, bytes_max) = limits(*partitions);
         nodes <= nodes_max && data_bytes <= bytes_max
@@ -45,8 +46,8 @@ pub fn explain_choice(nodes: u32, data_bytes: Option<u64>) -> String {
     let reason = match partitions {
         PARTITIONS_DEFAULT => "the minimum is enough".to_owned(),
         _ => format!(
-            "it is the smallest power of two with at least {PARTITIONS_PER_NODE} partitions per \
-             node and at most {} GiB per partition",
+            "that leaves at least {PARTITIONS_PER_NODE} partitions per node and at most {} GiB per \
+             partition",
             PARTITION_BYTES_MAX >> 30
         ),
     };
@@ -94,9 +95,9 @@ mod tests {
             for (nodes, data) in [(nodes_min, 0), (1, bytes_min), (nodes_max, bytes_max)] {
                 assert_eq!(choose(nodes, data), expected, "{nodes} nodes, {data} bytes");
             }
-            (expected, nodes_min, bytes_min) = (expected * 2, nodes_max + 1, bytes_max + 1);
+            (expected, nodes_min, bytes_min) = (expected * 4, nodes_max + 1, bytes_max + 1);
         }
-        assert_eq!(expected, PARTITIONS_MAX * 2, "the table must end at the maximum");
+        assert_eq!(expected, PARTITIONS_MAX * 4, "the table must end at the maximum");
         assert_eq!(choose(u32::MAX, u64::MAX), PARTITIONS_MAX);
     }
 

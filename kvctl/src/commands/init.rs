@@ -293,8 +293,8 @@ mod tests {
         assert_eq!(resolve("--partitions 16", 3), Ok((16, None)));
         for (flags, initial_nodes, expected, reason) in [
             ("--planned-nodes 1", 1, 256, "1 node: the minimum"),
-            ("--planned-nodes 30", 3, 1024, "30 nodes: it is the smallest"),
-            ("--planned-nodes 3", 12, 512, "12 nodes: "),
+            ("--planned-nodes 30", 3, 1024, "30 nodes: that leaves at least"),
+            ("--planned-nodes 3", 12, 1024, "12 nodes: "),
             ("--planned-data-size 40TiB", 3, 4096, "3 nodes and 40.00 TiB of data: "),
             ("--planned-nodes 100 --planned-data-size 1TiB", 3, 4096, "100 nodes and 1.00 TiB"),
         ] {
