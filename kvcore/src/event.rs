@@ -11,7 +11,7 @@ use thiserror::Error;
 use crate::cluster::{ClusterCommand, ClusterOutcome, ClusterState, RecoveryName};
 use crate::faults::Hold;
 use crate::flow::log_space::DiskHeadroom;
-use crate::flow::{Limit, Load, Pressure};
+use crate::flow::{Load, Pressure};
 use crate::identity::{Fence, Incarnation};
 use crate::ids::{Generation, GroupId, LogIndex, SyncId};
 use crate::message::{CopyFailure, DiskRoom, Implausible, PeerMessage};

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use kvapi::Consistency;
-use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterRefusal, ClusterState, Registration};
+use kvcore::cluster::{ClusterCommand, ClusterOutcome, ClusterState, Registration};
 use kvcore::identity::Fence;
 use kvcore::outline::Anchor;
 use kvcore::partition::{Command, WriteOutcome};
@@ -17,9 +17,8 @@ use kvredis::Reply;
 use kvredis::script::ScriptId;
 use kvredis::several::KeysRead;
 use kvredis::transaction::{Transaction, Verdict};
-use placement::{Epoch, NodeId, PartitionId};
+use placement::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
-use thiserror::Error;
 
 use super::compaction::{CompactionCall, CompactionReport};
 use super::events::{Confirmation, EventCursor, EventsFound, Kept};

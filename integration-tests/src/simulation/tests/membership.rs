@@ -6,7 +6,7 @@ use kvcore::faults::Hold;
 use kvcore::group::Role;
 use kvcore::message::PeerMessage;
 use kvcore::partition::{Command, Condition, WriteOutcome};
-use kvcore::{Event, GroupId, Level, Reply, Term};
+use kvcore::{Event, GroupId, Level, Rejection, Reply, Term};
 use migration::Step;
 use placement::Change;
 use raft::eraftpb::{Message, MessageType};
